@@ -85,6 +85,12 @@ impl FeatureLevel {
     /// A ban from a backup keeps its dates.
     pub const DATED_BANS: FeatureLevel = FeatureLevel(10);
 
+    /// The node of a member takes jobs from a shared queue, gives them back, and grants credit.
+    pub const TAKEN_JOBS: FeatureLevel = FeatureLevel(10);
+
+    /// A queued message has a hash slot, and a flag that keeps it in order at any QoS.
+    pub const ORDERED_MESSAGES: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

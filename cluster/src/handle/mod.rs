@@ -38,10 +38,11 @@ pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy,
-    ShareQueue, WIDE_WINDOW_MIN,
+    ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
+pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};

@@ -152,6 +152,11 @@ impl DurableSession {
         })
     }
 
+    /// How many copies the group lets the connection read, until they are settled.
+    pub fn window(&self) -> u32 {
+        self.window
+    }
+
     /// One past the sequence of the last queued message, or `u64::MAX` without a local replica.
     pub fn end(&self) -> u64 {
         let Some(machine) = self.machine() else {

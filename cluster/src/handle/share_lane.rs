@@ -10,6 +10,7 @@ use flotte_cluster_steps::clients::member::{self, NOT_JOINED};
 use flotte_cluster_steps::proposer::Reply;
 use flotte_proto::session_command::Command;
 use flotte_proto::{JoinShare, JoinShareReply, LeaveShare};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::runtime::{Incarnation, Node, RemoteReader};
@@ -33,6 +34,10 @@ pub(super) struct MemberLane {
     key: QueueKey,
     /// The log index of the first join. Reads never see an older state.
     joined: AtomicU64,
+    /// The log index of the last give-back, or [`NOT_JOINED`] until its commit. An older state still shows the copies that went back.
+    gave_back: AtomicU64,
+    /// One past the number of the last copy that was passed on to the client.
+    pub sent_end: AtomicU64,
     /// One past the number of the last copy that was read.
     read_end: AtomicU64,
     /// The lane may have unread copies. The flag saves a look at all other lanes for each notification.
@@ -40,7 +45,7 @@ pub(super) struct MemberLane {
     /// The reader of the whole membership.
     watcher: OnceLock<Weak<dyn QueueWatcher>>,
     /// The remote reader. Created on demand when there is no local replica.
-    remote: OnceLock<Arc<RemoteReader>>,
+    remote: Mutex<Option<Arc<RemoteReader>>>,
 }
 
 impl MemberLane {
@@ -54,7 +59,9 @@ impl MemberLane {
             read_end: AtomicU64::new(0),
             has_news: AtomicBool::new(false),
             watcher: OnceLock::new(),
-            remote: OnceLock::new(),
+            remote: Mutex::default(),
+            gave_back: AtomicU64::new(0),
+            sent_end: AtomicU64::new(0),
         }
     }
 
@@ -102,7 +109,14 @@ impl MemberLane {
             }
         };
         let proposers = &self.life.proposers;
-        proposers.session_then(self.group, Command::JoinShare(join), committed);
+        proposers.session_then(
+            self.group,
+            Command::JoinShare(JoinShare {
+                turn: self.group.0,
+                ..join
+            }),
+            committed,
+        );
     }
 
     /// Makes the next call of `next` read, although there was no notification.
@@ -115,13 +129,18 @@ impl MemberLane {
         if !self.has_news.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
-        let (from, joined) = (self.read_end.load(Ordering::Acquire), self.joined());
+        let from = self.read_end.load(Ordering::Acquire);
+        let joined = self.joined().max(self.gave_back.load(Ordering::Acquire));
         let reader =
             || RemoteReader::new(&self.node, &self.life, self.group, joined, self.key.clone());
         let page = match self.node.machine_of(self.group) {
             Some(machine) => member::page(&machine.read(), &self.key, joined, from, PAGE),
             None if joined == NOT_JOINED => Vec::new(),
-            None => self.remote.get_or_init(|| Arc::new(reader())).page(from),
+            None => self
+                .remote
+                .lock()
+                .get_or_insert_with(|| Arc::new(reader()))
+                .page(from),
         };
         if let Some(last) = page.last() {
             self.read_end.store(last.sequence + 1, Ordering::Release);
@@ -130,15 +149,30 @@ impl MemberLane {
         page
     }
 
-    /// Stops reading, and proposes `leave` with the point that the reading has reached.
+    /// Stops reading until [`MemberLane::handle_given_back`].
+    pub fn begin_give_back(&self) {
+        self.gave_back.store(NOT_JOINED, Ordering::Release);
+        self.end_remote();
+    }
+
+    pub fn handle_given_back(&self, index: u64) {
+        self.gave_back.store(index, Ordering::Release);
+        self.look_again();
+    }
+
+    fn end_remote(&self) {
+        if let Some(remote) = self.remote.lock().take() {
+            remote.end();
+        }
+    }
+
+    /// Stops reading, and proposes `leave` with the point that the sending has reached.
     pub fn leave(&self, leave: LeaveShare) {
         let watchers = self.node.remote.watchers(self.group);
         watchers.remove(&self.watcher_key(), self.key.epoch);
-        if let Some(remote) = self.remote.get() {
-            remote.end();
-        }
+        self.end_remote();
         self.propose_leave(LeaveShare {
-            sent_end: Some(self.read_end.load(Ordering::Acquire)),
+            sent_end: Some(self.sent_end.load(Ordering::Acquire)),
             ..leave
         });
     }

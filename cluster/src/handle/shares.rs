@@ -9,11 +9,12 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::{QueueWatcher, QueuedCopy, ShareQueue, lane_window};
+use flotte_cluster_state::group::{QueueWatcher, QueuedCopy, ShareQueue};
 use flotte_cluster_state::meta::Keeper;
-use flotte_cluster_steps::clients::acks::QueueKey;
+use flotte_cluster_steps::clients::acks::{Confirm, QueueKey};
+use flotte_cluster_steps::clients::intake::Report;
 use flotte_cluster_steps::clients::member::{
-    ShareTerms, is_urgent, join_of_lanes, withdrawal_of_lanes,
+    ShareTerms, has_routed_member, is_urgent, join_of_lanes, withdrawal_of_lanes,
 };
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
@@ -44,6 +45,10 @@ pub struct ShareMembership {
     former: OnceLock<Bytes>,
     /// The client's session ends with this connection.
     is_last: AtomicBool,
+    /// The window of the latest join.
+    window: AtomicU32,
+    /// Something urgent waits for [`ShareMembership::flush`].
+    is_hurried: AtomicBool,
 }
 
 /// The part of a membership that the reply of the home group changes.
@@ -54,8 +59,6 @@ struct MemberLanes {
     /// The member has joined, so it must propose a LeaveShare at the end. Joins and leaves are proposed under this lock, so that no
     /// lane gets the join after the leave.
     leaves: Mutex<bool>,
-    /// The window of the latest join, in each lane.
-    window: AtomicU32,
     /// How many lanes the next read passes over at first. So no lane starves while the member's node reads only a little.
     turn: AtomicUsize,
 }
@@ -103,15 +106,11 @@ impl ShareMembership {
         self.node.meta.read().feature_level() >= FeatureLevel::SHARE_REFUSALS
     }
 
-    /// Tells whether all replicas know [`Fate::Deferred`].
-    pub fn may_defer(&self) -> bool {
-        self.node.meta.read().feature_level() >= FeatureLevel::FLOWING_QUEUES
-    }
-
     /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
     /// If no group keeps a queue, the nodes serve all members directly.
     pub fn join(&self, terms: ShareTerms) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
         let level = self.node.meta.read().feature_level();
+        self.window.store(terms.window, Ordering::Relaxed);
         let join = terms.join(self.key.clone(), level);
         let (lanes, (done, reply)) = (Arc::downgrade(&self.lanes), oneshot::channel());
         let mut leaves = self.lanes.leaves.lock();
@@ -186,9 +185,57 @@ impl ShareMembership {
         self.lanes.others.get().map_or(0, |(count, _)| *count)
     }
 
-    /// The most messages that one lane assigns to this member.
-    pub fn lane_window(&self) -> u32 {
-        self.lanes.window.load(Ordering::Relaxed)
+    /// Tells whether the routes name no other connected member.
+    pub fn is_alone(&self) -> bool {
+        !has_routed_member(
+            self.node.meta.read().routes(),
+            &self.filter,
+            Some(self.life.me.node),
+        )
+    }
+
+    /// The lanes that the member knows. The home comes first.
+    pub fn lanes(&self) -> impl Iterator<Item = GroupId> {
+        self.lanes.all().map(|lane| lane.group)
+    }
+
+    /// Notes that the client may get a copy from now on. A leave returns the later ones, also at QoS 2.
+    pub fn note_sent(&self, group: GroupId, number: u64) {
+        if let Some(lane) = self.lanes.of(group) {
+            lane.sent_end.store(number + 1, Ordering::Release);
+        }
+    }
+
+    /// Proposes a report of the intake. Call it under the same lock as [`ShareMembership::next`].
+    pub fn report(&self, group: GroupId, report: Report, confirm: Option<Confirm>) {
+        let Some(lane) = self.lanes.of(group).filter(|_| self.is_member()) else {
+            return;
+        };
+        if report.gives_back {
+            lane.begin_give_back();
+        }
+        let is_urgent =
+            report.is_awaited || is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
+        self.is_hurried.fetch_or(is_urgent, Ordering::AcqRel);
+        let report = report.to_wire(rand::random());
+        self.life.acks.add(group, |acks| {
+            acks.handle_intake(self.key.clone(), report, confirm);
+            Due::Soon
+        });
+    }
+
+    /// Reads a lane again, after it has committed a give-back at `index`.
+    pub fn handle_given_back(&self, group: GroupId, index: u64) {
+        if let Some(lane) = self.lanes.of(group) {
+            lane.handle_given_back(index);
+        }
+    }
+
+    /// Proposes the urgent outcomes and reports. They wait for this call, so that a completed job and its credit share a commit.
+    pub fn flush(&self) {
+        if self.is_hurried.swap(false, Ordering::AcqRel) {
+            self.life.acks.add(self.lanes.home.group, |_| Due::Now);
+        }
     }
 
     /// Tells all lanes that the member works. A lane whose messages wait behind those of other lanes would take it for stalled.
@@ -217,10 +264,12 @@ impl ShareMembership {
             None if is_member => {}
             None => return,
         }
-        let is_urgent = is_urgent(fate, self.lane_window());
+        if is_urgent(fate, self.window.load(Ordering::Relaxed)) {
+            self.is_hurried.store(true, Ordering::Release);
+        }
         self.life.acks.add(lane.group, |acks| {
             acks.handle_shared(key, number, fate);
-            if is_urgent { Due::Now } else { Due::Soon }
+            Due::Soon
         });
     }
 
@@ -235,8 +284,9 @@ impl ShareMembership {
     }
 
     fn leave(&self, completes: bool) {
-        let is_kept =
-            completes && self.node.meta.read().feature_level() >= FeatureLevel::EXACT_QUEUES;
+        let level = self.node.meta.read().feature_level();
+        let is_kept = completes && level >= FeatureLevel::EXACT_QUEUES;
+        let keeps_queue = level >= FeatureLevel::TAKEN_JOBS && !self.is_alone();
         let mut leaves = self.lanes.leaves.lock();
         if !std::mem::take(&mut *leaves) {
             return;
@@ -249,6 +299,8 @@ impl ShareMembership {
             ended: completes || self.is_last.load(Ordering::Acquire),
             sent_end: None,
             completes,
+            keeps_queue,
+            unused: false,
             former: former.clone().unwrap_or_default(),
         };
         self.lanes.all().for_each(|lane| lane.leave(leave.clone()));
@@ -288,6 +340,10 @@ impl MemberLanes {
         std::iter::once(&self.home).chain(others).map(Arc::as_ref)
     }
 
+    fn of(&self, group: GroupId) -> Option<&MemberLane> {
+        self.all().find(|lane| lane.group == group)
+    }
+
     /// Repeats a join in the other lanes, after the home group has named its `lane`. Returns `None` if the member has left.
     fn join_others(
         &self,
@@ -299,8 +355,6 @@ impl MemberLanes {
             return None;
         }
         let count = lane.map_or(0, |lane| lane.count);
-        self.window
-            .store(lane_window(&join, count), Ordering::Relaxed);
         let Some(lane) = lane else {
             return Some(Vec::new());
         };
@@ -376,11 +430,12 @@ impl Cluster {
                 home: Arc::new(home),
                 others: OnceLock::new(),
                 leaves: Mutex::new(false),
-                window: AtomicU32::new(0),
                 turn: AtomicUsize::new(0),
             }),
             former: OnceLock::new(),
             is_last: AtomicBool::new(false),
+            window: AtomicU32::new(0),
+            is_hurried: AtomicBool::new(false),
         })
     }
 

@@ -79,6 +79,11 @@ pub struct BackupMessage {
     /// How many bytes at the start of the parts are properties.
     #[prost(uint64, tag = "11")]
     pub properties_bytes: u64,
+    /// As in Publication.
+    #[prost(uint32, tag = "12")]
+    pub slot: u32,
+    #[prost(bool, tag = "13")]
+    pub ordered: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupSession {
@@ -2211,6 +2216,12 @@ pub struct Publication {
     /// Set if the message is traced. It needs no feature level: no decision depends on it, so a replica may lack it.
     #[prost(message, optional, boxed, tag = "8")]
     pub trace: ::core::option::Option<::prost::alloc::boxed::Box<TraceContext>>,
+    /// Since level 10: a shared queue with a hash strategy uses this slot, from 1 to 4,095. 0 = the slot of the topic.
+    #[prost(uint32, tag = "9")]
+    pub slot: u32,
+    /// Since level 10: the message keeps its place among others with this flag, whatever their QoS is.
+    #[prost(bool, tag = "10")]
+    pub ordered: bool,
 }
 /// The place of a sampled message in an OpenTelemetry trace. Clients never see it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2369,6 +2380,7 @@ pub struct Settle {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {
     /// Ascending positions in `sessions` of the connections that have lost their session. They must not send PUBREL.
+    /// Since level 10, also of the members with an `intake` that have left.
     #[prost(uint32, repeated, tag = "1")]
     pub elsewhere: ::prost::alloc::vec::Vec<u32>,
 }
@@ -2393,6 +2405,22 @@ pub struct SettledSession {
     /// The runs refer to this shared subscription and use the member's delivery numbers; empty = the session's own queue.
     #[prost(bytes = "bytes", tag = "20")]
     pub share: ::prost::bytes::Bytes,
+    /// Since level 10, with `share`. It applies after the runs.
+    #[prost(message, optional, tag = "21")]
+    pub intake: ::core::option::Option<IntakeReport>,
+}
+/// What the node of a member has taken from one lane, and what it wants.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IntakeReport {
+    /// No message from this delivery number on was sent at QoS 2.
+    #[prost(uint64, tag = "1")]
+    pub taken_end: u64,
+    /// How many messages from `taken_end` on the lane may assign.
+    #[prost(uint32, tag = "2")]
+    pub credit: u32,
+    /// The messages from `taken_end` on go back first. The value is random, and selects the member whose turn is next.
+    #[prost(uint32, optional, tag = "3")]
+    pub gives_back: ::core::option::Option<u32>,
 }
 /// The client has acknowledged retained messages for a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2540,6 +2568,12 @@ pub struct JoinShare {
     /// The number of packet ids that the member has for all lanes together. In a snapshot: for this lane, or 0 without lanes.
     #[prost(uint32, tag = "57")]
     pub ids: u32,
+    /// Since level 10: the member's node takes messages, and reports an IntakeReport. A new connection begins with this credit.
+    #[prost(uint32, optional, tag = "13")]
+    pub credit: ::core::option::Option<u32>,
+    /// With `credit`: the number of this lane. The lanes begin their turns at different members.
+    #[prost(uint32, tag = "14")]
+    pub turn: u32,
 }
 /// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2625,6 +2659,12 @@ pub struct LeaveShare {
     /// node settles them under that name, and then leaves under it. The name is unique, and is no client id.
     #[prost(bytes = "bytes", tag = "90")]
     pub former: ::prost::bytes::Bytes,
+    /// Since level 10: the routes name another member, which may not have joined yet. So the queue does not end.
+    #[prost(bool, tag = "7")]
+    pub keeps_queue: bool,
+    /// Since level 10, instead of a client: the routes name no member. The queue ends if it has none.
+    #[prost(bool, tag = "8")]
+    pub unused: bool,
 }
 /// Reports the results of moving QoS 2 messages into the sessions of their chosen members.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2946,6 +2986,9 @@ pub struct MemberRecord {
     /// Since level 9: the keys of the pending moves to previous connections of the member.
     #[prost(uint64, repeated, tag = "10")]
     pub stray_moves: ::prost::alloc::vec::Vec<u64>,
+    /// Since level 10. The credit is what is left.
+    #[prost(message, optional, tag = "11")]
+    pub intake: ::core::option::Option<IntakeReport>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {
@@ -4544,6 +4587,9 @@ pub struct Forward {
     /// Set if the message is traced.
     #[prost(message, optional, boxed, tag = "15")]
     pub trace: ::core::option::Option<::prost::alloc::boxed::Box<TraceContext>>,
+    /// As in Publication.
+    #[prost(bool, tag = "30")]
+    pub ordered: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Large {

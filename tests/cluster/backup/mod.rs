@@ -86,7 +86,7 @@ fn done(node: &Broker, arguments: &[&str], file: &Path) -> Value {
     serde_json::from_str(&text).expect("JSON")
 }
 
-fn backup(node: &Broker) -> PathBuf {
+pub fn backup(node: &Broker) -> PathBuf {
     let file = fresh_dir("backup").join("flotte.backup");
     done(node, &["backup"], &file);
     file

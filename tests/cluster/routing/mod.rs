@@ -13,3 +13,4 @@ mod share_members;
 mod share_reassignment;
 pub mod shared;
 mod stalled_members;
+mod workers;

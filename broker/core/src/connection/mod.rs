@@ -403,8 +403,19 @@ impl Connection {
     /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.
     fn finish_wake_up(&mut self, step: Result<(), End>) -> Result<(), End> {
         self.send_acks();
-        self.worker.shared.router.feed(&self.session);
-        if self.session.output().lock().needs_flush() {
+        if step.is_err() {
+            // A connection that ends takes no more jobs.
+            self.session.output().lock().detach_jobs();
+        }
+        let router = &self.worker.shared.router;
+        router.feed(&self.session);
+        let mut output = self.session.output().lock();
+        if self.session.stored().is_none() {
+            router.take_jobs(&self.session, &mut output);
+        }
+        let needs_flush = output.needs_flush();
+        drop(output);
+        if needs_flush {
             mark_dirty(&self.session);
         }
         self.worker.flush_if_due();

@@ -52,7 +52,7 @@ impl Router {
             output.flush(now_ms(), leased);
         }
         output.flush(now_ms(), leased);
-        stored.review_jobs(&output);
+        self.take_jobs(session, &mut output);
         let (settled, blocked) = (output.take_settled(), blocked_at(stored, &output));
         drop(output);
         stored.settle(settled);

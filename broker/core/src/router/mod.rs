@@ -31,6 +31,7 @@ pub use replay::{Replay, ReplayProgress};
 pub(crate) use retain::refusal_of_retain;
 pub use retain::{RetainRefusal, retain_command};
 use share::dedup::SharedKeys;
+pub(crate) use share::jobs::Jobs;
 pub use share::members::{Members, Subscriber};
 pub use share::node_choice::Round;
 pub(crate) use share::node_choice::key_of;
@@ -93,6 +94,7 @@ pub struct Router {
     /// Local members of shared subscriptions that have a durable queue.
     consumers: Mutex<Consumers>,
     fetched: share::FetchedBytes,
+    ticks: Mutex<share::Ticks>,
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<OutboxKeys>,
@@ -143,6 +145,7 @@ impl Router {
             shares: Mutex::default(),
             consumers: Mutex::default(),
             fetched: share::FetchedBytes::default(),
+            ticks: Mutex::default(),
             queue,
             keys: Mutex::default(),
             repeats: Repeats::default(),

@@ -101,6 +101,7 @@ impl Outgoing {
             large: None,
             origin: self.origin,
             trace: sent.trace,
+            ordered: sent.ordered,
         }
     }
 
@@ -116,6 +117,8 @@ impl Outgoing {
                 .expires_at_ms
                 .map(|at| at.saturating_sub(now_ms).max(1)),
             retain_index: self.retain_index,
+            slot: 0,
+            ordered: false,
             trace: context_of(self).map(Box::new),
         }
     }

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
-use flotte_cluster::handle::{
-    DurableSession, LaneId, QueueWatcher, QueuedCopy, Refused, Repeatable, ShareMembership,
-};
+use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, Refused, Repeatable};
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::{Fate, OutboxKey};
 use flotte_mqtt::reason::ReasonCode;
@@ -16,7 +14,6 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use parking_lot::Mutex;
 
-use super::share_jobs::ShareJobs;
 use super::{Output, Session};
 use crate::router::key_of;
 
@@ -31,8 +28,6 @@ pub struct Durable {
     overflows_seen: AtomicU64,
     /// The meta index and the end of the queue at the last [`Durable::catch_up`].
     caught_up: Mutex<(u64, u64)>,
-    /// The QoS 2 messages that come from shared subscriptions. Most sessions never have one.
-    jobs: Mutex<Option<Box<ShareJobs<Job>>>>,
     /// A task checks whether an open message blocks the queue.
     pub(crate) is_block_watched: AtomicBool,
     /// The packet ids of each shared subscription.
@@ -53,7 +48,6 @@ impl Durable {
             check_before: AtomicU64::new(0),
             overflows_seen: AtomicU64::new(0),
             caught_up: Mutex::default(),
-            jobs: Mutex::default(),
             is_block_watched: AtomicBool::new(false),
             id_blocks: Mutex::default(),
         }
@@ -105,11 +99,6 @@ impl Durable {
         &self.session
     }
 
-    /// Reads or changes the QoS 2 messages that come from shared subscriptions.
-    pub fn with_jobs<T>(&self, change: impl FnOnce(&mut ShareJobs<Job>) -> T) -> T {
-        change(self.jobs.lock().get_or_insert_default())
-    }
-
     /// Returns the packet ids of a shared subscription, and chooses them if it has none. `lanes` is the number of its queue's lanes.
     pub fn id_block(&self, filter: &SubscriptionFilter, lanes: u32) -> IdBlock {
         let mut blocks = self.id_blocks.lock();
@@ -136,23 +125,12 @@ impl Durable {
         self.id_blocks.lock().remove(filter);
     }
 
-    /// Tells the shared subscriptions which of their QoS 2 messages the client has completed, and which it has room for.
-    pub fn review_jobs(&self, output: &Output) {
-        let mut jobs = self.jobs.lock();
-        let Some(jobs) = jobs.as_mut().filter(|jobs| jobs.needs_review()) else {
-            return;
-        };
-        let (next, end) = (
-            output.next_stored(),
-            self.caught_up.lock().1.max(self.session.waited_end()),
-        );
+    /// Tells whether the queue has unread copies from before this connection, or from before the last catch-up.
+    pub fn has_unread(&self, output: &Output) -> bool {
+        let next = output.next_stored();
+        let end = self.caught_up.lock().1.max(self.session.waited_end());
         // The last messages may already be settled, so `next` may never reach the end.
-        let has_unread = next < end && !self.session.is_empty_from(next);
-        let unread = if has_unread { (end - next) as usize } else { 0 };
-        let left = output.held_stored() + unread;
-        let free =
-            usize::from(output.window().unwrap_or(0)).saturating_sub(output.counts().0 + unread);
-        jobs.review(left, free, |job, fate| job.settle(fate));
+        next < end && !self.session.is_empty_from(next)
     }
 
     /// Reports the outcome of copies to the cluster.
@@ -186,22 +164,6 @@ impl Durable {
             share: None,
         });
         Ok((stage, delivery))
-    }
-}
-
-/// A QoS 2 message that a shared subscription has assigned to a durable session.
-#[derive(Debug)]
-pub struct Job {
-    pub member: Weak<ShareMembership>,
-    pub lane: LaneId,
-    pub number: u64,
-}
-
-impl Job {
-    pub fn settle(&self, fate: Fate) {
-        if let Some(member) = self.member.upgrade() {
-            member.settle(self.lane, self.number, fate);
-        }
     }
 }
 

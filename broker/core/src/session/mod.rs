@@ -10,13 +10,12 @@ mod limits;
 mod output;
 mod registry;
 mod retained_dedup;
-mod share_jobs;
 mod signal;
 mod subscriptions;
 
 pub use acks::ack_packet;
 pub use counters::{Counters, EarlierCounters};
-pub use durable::{Durable, Job};
+pub use durable::Durable;
 pub use flush::{flush_dirty, mark_dirty};
 pub use limits::{Limits, backlog_config};
 pub use output::{Output, OutputLink};

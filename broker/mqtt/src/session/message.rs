@@ -78,7 +78,7 @@ impl Delivery {
         self.share.as_ref().is_some_and(|copy| copy.is_stored())
     }
 
-    pub(super) fn borrowed(&self) -> Borrowed<'_> {
+    pub fn borrowed(&self) -> Borrowed<'_> {
         Borrowed {
             message: &self.message,
             qos: self.qos,
@@ -132,11 +132,6 @@ pub trait SharedCopy: Debug + Send + Sync {
 
     /// Gives the message back to its source, which picks another member. Returns `false` if the caller must pick the member.
     fn goes_back(&self) -> bool {
-        false
-    }
-
-    /// Offers an unsent message to the other members, if it came before `came_before_ms`. Returns whether the copy must be dropped.
-    fn defer(&self, _came_before_ms: u64) -> bool {
         false
     }
 }

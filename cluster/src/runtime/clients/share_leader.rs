@@ -8,14 +8,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_base::tick;
-use flotte_cluster_state::group::Absent;
+use flotte_cluster_state::group::{Absent, parse_filter};
+use flotte_cluster_steps::clients::member::has_routed_member;
 use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, ShareDuties};
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
-    EnqueueReply, GroupWants, Moved, MovedCopy, Subscriber, SubscribersAsked, meta_command,
+    EnqueueReply, GroupWants, LeaveShare, Moved, MovedCopy, Subscriber, SubscribersAsked,
+    meta_command,
 };
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -80,6 +83,7 @@ impl GroupLeader {
                 Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
                 _ = look.tick() => if leads {
                     self.end_former(&mut in_flight);
+                    self.end_unused();
                     let mut begins = |share: &Bytes| mended.len() < MENDED_MAX && mended.insert(share.clone());
                     let unrouted = self.set_missing().into_iter().filter(|(share, _)| begins(share));
                     mending.extend(unrouted.map(|(share, route)| self.route_lanes(share, route)));
@@ -133,7 +137,7 @@ impl GroupLeader {
                 Some(machine) => {
                     let has_ended = shares::has_ended(&one, &machine.read());
                     if has_ended {
-                        end_member(&self.life, self.group, one);
+                        end_member(&self.node, &self.life, self.group, one);
                     }
                 }
                 None => remote.entry(group).or_default().push(one),
@@ -144,6 +148,37 @@ impl GroupLeader {
             let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
             let asking = end_former_remotely(node, life, self.group, remote);
             in_flight.asking = Some(spawn(asking));
+        }
+    }
+
+    /// Ends the queues that have waited for a member that is gone.
+    fn end_unused(&self) {
+        if self.node.meta.read().feature_level() < FeatureLevel::TAKEN_JOBS {
+            return;
+        }
+        let unused: Vec<Bytes> = {
+            let state = self.replica.machine.read();
+            state
+                .sessions()
+                .shares()
+                .unused()
+                .map(|text| text.to_owned().into())
+                .collect()
+        };
+        for share in unused
+            .into_iter()
+            .filter(|share| !is_awaited(&self.node, share))
+        {
+            let end = LeaveShare {
+                share,
+                unused: true,
+                ..LeaveShare::default()
+            };
+            drop(
+                self.life
+                    .proposers
+                    .session(self.group, Command::LeaveShare(end)),
+            );
         }
     }
 
@@ -191,11 +226,20 @@ impl GroupLeader {
     }
 }
 
-fn end_member(life: &Incarnation, group: GroupId, member: Absent) {
-    drop(
-        life.proposers
-            .session(group, Command::LeaveShare(member.ends())),
-    );
+fn end_member(node: &Node, life: &Incarnation, group: GroupId, member: Absent) {
+    let leave = LeaveShare {
+        keeps_queue: is_awaited(node, &member.share),
+        ..member.ends()
+    };
+    drop(life.proposers.session(group, Command::LeaveShare(leave)));
+}
+
+/// Tells whether a queue must stay for a connected member, whose node may not have joined it yet.
+fn is_awaited(node: &Node, share: &Bytes) -> bool {
+    let meta = node.meta.read();
+    meta.feature_level() >= FeatureLevel::TAKEN_JOBS
+        && parse_filter(share.clone())
+            .is_ok_and(|filter| has_routed_member(meta.routes(), &filter, None))
 }
 
 /// Works like [`GroupLeader::end_former`], for clients of groups without a local replica.
@@ -219,7 +263,7 @@ async fn end_former_remotely(
             let former = answer.flatten().map_or(Vec::new(), |answer| answer.former);
             for place in former {
                 if let Some(one) = members.get(place as usize) {
-                    end_member(&life, group, one.clone());
+                    end_member(&node, &life, group, one.clone());
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::Tasks;
-use flotte_cluster_steps::clients::acks::{Acks, GATHER, GATHER_SHARED, notify_received};
+use flotte_cluster_steps::clients::acks::{Acks, GATHER, GATHER_SHARED, notify_waiters};
 use flotte_proto::SettleReply;
 use flotte_proto::session_command::Command;
 use futures::FutureExt;
@@ -98,10 +98,12 @@ impl AckBatcher {
                 let _ = previous.await;
             }
             // An error means that this incarnation has ended.
-            let Ok(Ok(reply)) = reply.map(|(_, reply)| SettleReply::decode(reply)) else {
+            let Ok((index, Ok(reply))) =
+                reply.map(|(index, reply)| (index, SettleReply::decode(reply)))
+            else {
                 return;
             };
-            notify_received(waiting, &reply);
+            notify_waiters(waiting, index, &reply);
         }));
     }
 }

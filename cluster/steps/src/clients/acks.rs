@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_state::group::QueueWatcher;
-use flotte_proto::{Fate, Replayed, Settle, SettleReply, SettledRun, SettledSession};
+use flotte_proto::{Fate, IntakeReport, Replayed, Settle, SettleReply, SettledRun, SettledSession};
 use foldhash::fast::RandomState;
 
 /// The batching delay; each command is work for every replica. Meanwhile a connection may keep sending, up to its window.
@@ -27,7 +27,16 @@ pub struct QueueKey {
 }
 
 /// The QoS 2 messages that a client has received, and the connection that sends their PUBREL.
-pub type Received = (Vec<u64>, Weak<dyn QueueWatcher>);
+type Received = (Vec<u64>, Weak<dyn QueueWatcher>);
+
+/// Gets the log index of a member's report, and whether the connection was still a member then.
+pub type Confirm = Box<dyn FnOnce(u64, bool) + Send>;
+
+/// What waits for the commit of a batch.
+pub enum Waiter {
+    Session(Received),
+    Member(Confirm),
+}
 
 /// The acknowledgements for one group that are not proposed yet.
 #[derive(Default)]
@@ -45,6 +54,8 @@ struct Runs {
     received: Option<Received>,
     /// The progress of retained replays.
     replayed: Vec<Replayed>,
+    intake: Option<IntakeReport>,
+    confirms: Vec<Confirm>,
 }
 
 impl Acks {
@@ -87,35 +98,61 @@ impl Acks {
         self.queues.entry(key).or_default().push(number, fate);
     }
 
+    /// Replaces the last report of a member. It takes nothing between a give-back and its commit, so that give-back stays valid.
+    pub fn handle_intake(
+        &mut self,
+        key: QueueKey,
+        mut report: IntakeReport,
+        confirm: Option<Confirm>,
+    ) {
+        let runs = self.queues.entry(key).or_default();
+        report.gives_back = report
+            .gives_back
+            .or(runs.intake.and_then(|last| last.gives_back));
+        runs.intake = Some(report);
+        runs.confirms.extend(confirm);
+    }
+
     /// Records that a member works, although it has settled nothing in this group.
     pub fn handle_working(&mut self, key: QueueKey) {
         self.queues.entry(key).or_default();
     }
 
     /// Takes the batch. Also returns the connections that wait for its commit, each with its position in the command.
-    pub fn poll(&mut self) -> Option<(Settle, Vec<(u32, Received)>)> {
+    pub fn poll(&mut self) -> Option<(Settle, Vec<(u32, Waiter)>)> {
         let (mut sessions, mut waiting) = (Vec::with_capacity(self.queues.len()), Vec::new());
         for (at, (key, one)) in (0..).zip(std::mem::take(self).queues) {
-            waiting.extend(one.received.map(|received| (at, received)));
+            waiting.extend(one.received.map(|received| (at, Waiter::Session(received))));
+            waiting.extend(
+                one.confirms
+                    .into_iter()
+                    .map(|done| (at, Waiter::Member(done))),
+            );
             sessions.push(SettledSession {
                 client: key.client,
                 epoch: key.epoch,
                 runs: one.runs,
                 replayed: one.replayed,
                 share: key.share,
+                intake: one.intake,
             });
         }
         (!sessions.is_empty()).then_some((Settle { sessions }, waiting))
     }
 }
 
-/// Tells the connections that waited for the commit of a batch that they may send PUBREL.
-pub fn notify_received(mut waiting: Vec<(u32, Received)>, reply: &SettleReply) {
-    // No PUBREL after a takeover: the next connection may have resent the message, which would then look new.
-    waiting.retain(|(place, _)| reply.elsewhere.binary_search(place).is_err());
-    for (_, (sequences, watcher)) in waiting {
-        if let Some(watcher) = watcher.upgrade() {
-            watcher.received(&sequences);
+/// Tells the connections that a batch is committed at `index`.
+pub fn notify_waiters(waiting: Vec<(u32, Waiter)>, index: u64, reply: &SettleReply) {
+    for (place, waiter) in waiting {
+        let is_current = reply.elsewhere.binary_search(&place).is_err();
+        match waiter {
+            Waiter::Member(confirm) => confirm(index, is_current),
+            // No PUBREL after a takeover: the next connection may have resent the message, which would then look new.
+            Waiter::Session((sequences, watcher)) => {
+                if let Some(watcher) = watcher.upgrade().filter(|_| is_current) {
+                    watcher.received(&sequences);
+                }
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! What the node of a member of a shared subscription tells the group that keeps the queue, and what it may read.
 
+use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{GroupState, PageSize, QueuedCopy};
 use flotte_cluster_state::meta::Routes;
@@ -29,8 +30,8 @@ pub struct ShareTerms {
     pub window: u32,
     /// The client has a durable session in a session group.
     pub is_durable: bool,
-    /// Rules may deny the client some topics of the subscription, or some messages may be too large for it.
-    pub is_restricted: bool,
+    /// What each lane may assign at first. `None` below [`FeatureLevel::TAKEN_JOBS`].
+    pub credit: Option<u32>,
     /// The session had the subscription before this join.
     pub is_known: bool,
     pub limits: QueueLimits,
@@ -62,7 +63,8 @@ impl ShareTerms {
             durable: self.is_durable,
             limits: Some(self.limits),
             strategy: strategy.into(),
-            restricted: self.is_restricted && level >= FeatureLevel::SHARE_REFUSALS,
+            // No QoS 2 message moves before the node has taken it.
+            restricted: level >= FeatureLevel::SHARE_REFUSALS,
             remembers,
             resumes: remembers && self.is_known,
             counts_open: is_exact,
@@ -73,6 +75,8 @@ impl ShareTerms {
             },
             lane: None,
             ids: self.ids,
+            credit: self.credit,
+            turn: 0,
         }
     }
 }
@@ -123,9 +127,18 @@ pub fn page(
 
 /// Tells whether the outcome of a message must be proposed at once, for a member with this window.
 pub fn is_urgent(fate: Fate, window: u32) -> bool {
-    window <= FEW
-        || matches!(
-            fate,
-            Fate::Returned | Fate::Refused | Fate::Accepted | Fate::Deferred
-        )
+    window <= FEW || matches!(fate, Fate::Returned | Fate::Refused | Fate::Accepted)
+}
+
+/// Tells whether the routes name a member of a subscription, apart from one that leaves at the node `leaving`.
+pub fn has_routed_member(
+    routes: &Routes,
+    filter: &SubscriptionFilter,
+    leaving: Option<NodeId>,
+) -> bool {
+    let names = filter.share.iter();
+    let mut nodes = names.flat_map(|name| routes.share_members(name, &filter.filter));
+    nodes.any(|(node, members)| {
+        !members.away && members.count > u32::from(Some(node.node) == leaving)
+    })
 }

@@ -8,6 +8,7 @@ pub mod backlogs;
 pub mod budget;
 pub mod commands;
 pub mod fitting;
+pub mod intake;
 pub mod kicks;
 pub mod member;
 pub mod open;

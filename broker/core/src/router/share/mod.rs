@@ -17,18 +17,20 @@
 
 mod consumer;
 pub(super) mod dedup;
-mod deferral;
 mod delivery;
 mod fetched_bytes;
+pub(super) mod jobs;
 mod lanes;
 pub(super) mod members;
 pub(super) mod node_choice;
 mod pick;
 pub(super) mod queue;
 mod stall;
+mod ticks;
 
 pub(super) use fetched_bytes::FetchedBytes;
 pub(super) use lanes::LaneChoice;
+pub(super) use ticks::Ticks;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -338,16 +340,6 @@ impl Router {
         members
             .iter()
             .any(|(_, share)| share.count > 0 && !share.away)
-    }
-
-    /// Tells whether more than one member is connected, in the whole cluster.
-    fn has_several_members(&self, filter: &SubscriptionFilter) -> bool {
-        let members = self.members_now(filter, Round::Last);
-        let connected = members.iter().filter(|(_, share)| !share.away);
-        connected
-            .map(|(_, share)| u64::from(share.count))
-            .sum::<u64>()
-            > 1
     }
 
     fn criteria(&self, message: &Outgoing, round: Round) -> Criteria {

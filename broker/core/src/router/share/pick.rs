@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use flotte_cluster::handle::Progress;
+use flotte_cluster::handle::{Progress, slot_of_publisher};
 use flotte_cluster::id::{GroupId, NodeRef};
+use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::link::Lane;
 use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin};
+use flotte_config::shared::Strategy;
 use flotte_mqtt::QoS;
 use flotte_mqtt::session::{DropReason, InflightGuard, Tally};
 use flotte_otlp::Outcome;
@@ -202,8 +204,14 @@ impl Router {
     }
 
     pub(super) fn enqueue_pick(self: &Arc<Self>, pick: &Arc<Pick>, group: GroupId) -> Option<Lane> {
+        let mut message = pick.message.publication(now_ms());
+        if self.strategy == Strategy::HashClient
+            && self.cluster().feature_level() >= FeatureLevel::ORDERED_MESSAGES
+        {
+            message.slot = slot_of_publisher(pick.message.publisher.as_bytes());
+        }
         let mut enqueue = Enqueue {
-            message: Some(pick.message.publication(now_ms())),
+            message: Some(message),
             publisher: pick.message.publisher.as_bytes().clone(),
             key: pick.message.dedup_key,
             to: None,

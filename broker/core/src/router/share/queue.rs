@@ -1,9 +1,7 @@
 //! Joins local members of shared subscriptions to their durable queues, and ends their membership.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use flotte_auth::acl::Granted;
 use flotte_cluster::handle::{QueueOwner, Refused, ShareTerms};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::ShareStrategy;
@@ -61,25 +59,18 @@ impl Router {
         }
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
-        let limits_packets = session.output().lock().limits_packets() && self.has_exact_queues();
         let lanes = self.lanes_for(filter, name.as_str(), window);
         let consumer = self.consumer(session, filter, lanes)?;
-        let is_restricted = self.acl().rules().is_some_and(|rules| {
-            let subject = session.subject();
-            subject.and_then(|who| rules.granted(&who, &filter.filter, options.qos))
-                != Some(Granted::Whole)
-        });
-        let is_crowded = u32::from(window) < lanes;
-        let awaits_room = self.share_window(session, &consumer, joining, is_crowded)
-            && options.qos == QoS::ExactlyOnce;
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
+        let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
+        let credit = self.add_member(session, &consumer, window, options.qos);
         Some(consumer.member.join(ShareTerms {
             options,
             id,
-            window: u32::from(window).min(limits.window).min(WINDOW_MAX),
+            window,
             is_durable,
-            is_restricted: is_restricted || limits_packets || awaits_room,
+            credit,
             is_known: joining == Joining::Continues,
             limits,
             strategy: strategy_of(self.strategy),
@@ -87,37 +78,6 @@ impl Router {
             // A live session numbers its messages by itself.
             ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
         }))
-    }
-
-    /// Tells whether a joining member shares its window with other messages, and must therefore be offered QoS 2 messages.
-    fn share_window(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        consumer: &ShareConsumer,
-        joining: Joining,
-        has_more_lanes_than_room: bool,
-    ) -> bool {
-        let Some(stored) = session.stored().filter(|_| consumer.member.may_defer()) else {
-            return false;
-        };
-        let mut others = session.shares();
-        others.retain(|other| other != consumer.member.filter());
-        // The client may still have the jobs of its previous connection or subscription.
-        let may_have_jobs = || !stored.session().is_empty_from(0);
-        if others.is_empty() && !has_more_lanes_than_room && !may_have_jobs() {
-            return false;
-        }
-        stored.with_jobs(|jobs| jobs.handle_membership_changed());
-        consumer.awaits_room.store(true, Ordering::Release);
-        if joining == Joining::Subscribes {
-            // An earlier subscription may have joined as the only one.
-            let is_unaware = |one: Arc<ShareConsumer>| !one.awaits_room.load(Ordering::Acquire);
-            others.retain(|other| self.known_consumer(session, other).is_some_and(is_unaware));
-            for other in &others {
-                self.join_again(session, other);
-            }
-        }
-        true
     }
 
     fn known_consumer(
@@ -242,9 +202,8 @@ impl Router {
         let Some(stopped) = stopped else { return };
         if !session.is_ended() {
             // Only a member can return its unsent messages to their places. Later they would go to the end of the queue.
-            stopped.is_stopped.store(true, Ordering::Release);
+            self.remove_member(session, &stopped);
             self.leave_share(session, filter);
-            stopped.forget_offers(session);
             stopped.member.unsubscribe();
         } else if !session.is_durable() {
             stopped.member.is_last();

@@ -24,6 +24,7 @@ use super::retained_dedup::RetainedDedup;
 use super::signal::{Signal, Wake};
 use crate::activity::Notes;
 use crate::metrics::Count;
+use crate::router::Jobs;
 
 /// `send` fails once more than this many bytes wait for the socket. Such a client sends requests but never reads the answers.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
@@ -56,8 +57,7 @@ pub struct Output {
     blocked: bool,
     /// Writing is paused because the node has no lease. None of the buffered bytes were written.
     withheld: bool,
-    /// Deduplicates replayed and live retained messages, during a replay and shortly after.
-    dedup: Option<Box<RetainedDedup>>,
+    rare: Option<Box<Rare>>,
     /// Sums of refused and dropped messages, and the traces that watch the session.
     notes: Option<Box<Notes>>,
     /// PUBLISH packets for the client, including resends.
@@ -65,6 +65,15 @@ pub struct Output {
     /// Copies that were dropped. It stops at its maximum.
     dropped: u32,
     last_drop: Option<DropReason>,
+}
+
+/// State of a connection that most sessions do not need.
+#[derive(Debug, Default)]
+struct Rare {
+    /// Deduplicates replayed and live retained messages, during a replay and shortly after.
+    dedup: Option<Box<RetainedDedup>>,
+    /// Set while the client is a member of shared queues.
+    jobs: Option<Box<Jobs>>,
 }
 
 impl Output {
@@ -77,7 +86,7 @@ impl Output {
             dirty: None,
             blocked: false,
             withheld: false,
-            dedup: None,
+            rare: None,
             notes: None,
             sent: 0,
             dropped: 0,
@@ -105,12 +114,13 @@ impl Output {
         self.count(&tally);
         self.buffer = BytesMut::new();
         (self.blocked, self.withheld) = (false, false);
-        self.dedup = None;
+        self.rare = None;
         self.link = None;
     }
 
     /// Drops all copies when the session ends.
     pub fn end(&mut self) {
+        self.rare = None;
         let tally = self.outbound.end();
         self.count(&tally);
     }

@@ -4,8 +4,22 @@ use flotte_mqtt::session::{Borrowed, Delivery, Readiness, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 
 use super::Output;
+use crate::router::Jobs;
 
 impl Output {
+    pub(crate) fn jobs(&mut self) -> Option<&mut Jobs> {
+        self.rare.as_mut()?.jobs.as_deref_mut()
+    }
+
+    /// The connection takes no jobs until [`Output::attach_jobs`].
+    pub(crate) fn detach_jobs(&mut self) -> Option<Box<Jobs>> {
+        self.rare.as_mut()?.jobs.take()
+    }
+
+    pub(crate) fn attach_jobs(&mut self, jobs: Box<Jobs>) -> &mut Jobs {
+        self.rare.get_or_insert_default().jobs.insert(jobs)
+    }
+
     /// How well the client can take one more shared copy of this size.
     pub fn readiness(&self, bytes: usize) -> Readiness {
         let readiness = self.outbound.readiness(bytes);
@@ -48,18 +62,21 @@ impl Output {
         self.outbound.shared_sent()
     }
 
-    /// Whether the client has as many copies in flight as it accepts, whatever its pace is.
-    pub fn is_at_receive_maximum(&self) -> bool {
-        let window = self.outbound.window();
-        window.is_some_and(|window| self.outbound.inflight() >= window.into())
+    /// How many more QoS 1 and 2 copies can be sent at once.
+    pub fn capacity(&self) -> usize {
+        if self.blocked {
+            0
+        } else {
+            self.outbound.capacity()
+        }
     }
 
-    /// Whether the connected client has set a maximum packet size.
-    pub fn limits_packets(&self) -> bool {
-        self.outbound.limits_packets()
+    /// The copies in flight that are not from the session's own queue.
+    pub fn secondary_inflight(&self) -> usize {
+        self.outbound.secondary_inflight()
     }
 
-    /// Whether a copy exceeds that size.
+    /// Whether a copy exceeds the client's maximum packet size.
     pub fn is_too_large(&self, copy: Borrowed<'_>, now_ms: u64) -> bool {
         self.outbound.is_too_large(copy, now_ms)
     }

@@ -1,7 +1,7 @@
 //! Shared subscriptions in the outbound half: readiness for one more copy, and handing copies back for other members.
 
 use super::Outbound;
-use super::link::{Flag, Link};
+use super::link::Flag;
 use crate::session::message::{Borrowed, Delivery, Readiness, SharedCopy};
 use crate::topic::SubscriptionFilter;
 
@@ -50,15 +50,26 @@ impl Outbound {
         self.flight.secondary_progress().1
     }
 
-    /// Whether the connected client has set a maximum packet size.
-    pub fn limits_packets(&self) -> bool {
-        self.link.as_ref().is_some_and(Link::limits_packets)
-    }
-
-    /// Whether a copy exceeds that size. Another member may be able to receive it (section 3.1.2.11.4 of MQTT 5).
+    /// Whether a copy exceeds the client's packet size. Another member may be able to receive it (section 3.1.2.11.4 of MQTT 5).
     pub fn is_too_large(&self, copy: Borrowed<'_>, now_ms: u64) -> bool {
         let link = self.link.as_ref().filter(|link| link.limits_packets());
         link.is_some_and(|link| link.is_too_large(copy, now_ms))
+    }
+
+    /// How many more QoS 1 and 2 copies can be sent at once. A congested socket has no capacity.
+    pub fn capacity(&self) -> usize {
+        let link = self
+            .link
+            .as_ref()
+            .filter(|link| link.is_open() && self.queue.front().is_none());
+        link.map_or(0, |link| {
+            (link.window() as usize).saturating_sub(self.flight.len())
+        })
+    }
+
+    /// The copies in flight that are not from the session's own queue.
+    pub fn secondary_inflight(&self) -> usize {
+        self.flight.len() - self.flight.ordinary_len()
     }
 
     /// How ready the client is for one more shared copy of this size.

@@ -84,7 +84,9 @@ impl Sessions {
             true => self.shares.files_mut(),
             false => &mut self.files,
         };
-        let message = queued.message.map(|one| stored(one, now_ms, files));
+        let message = queued
+            .message
+            .map(|one| stored(one, self.level, now_ms, files));
         let is_expired = message.as_ref().is_some_and(|one| one.is_expired(now_ms));
         for copy in &queued.copies {
             // A copy that may have been sent keeps its sequence number.
@@ -112,7 +114,13 @@ impl Sessions {
     }
 }
 
-fn stored(message: BackupMessage, now_ms: u64, files: &mut PayloadFiles) -> Arc<Stored> {
+fn stored(
+    message: BackupMessage,
+    level: FeatureLevel,
+    now_ms: u64,
+    files: &mut PayloadFiles,
+) -> Arc<Stored> {
+    let has_flags = level >= FeatureLevel::ORDERED_MESSAGES;
     let publication = Publication {
         topic: message.topic,
         qos: message.qos,
@@ -122,6 +130,8 @@ fn stored(message: BackupMessage, now_ms: u64, files: &mut PayloadFiles) -> Arc<
         expiry_ms: None,
         retain_index: QUEUED_INDEX * u64::from(message.was_retained),
         trace: None,
+        slot: message.slot * u32::from(has_flags),
+        ordered: message.ordered && has_flags,
     };
     Arc::new(Stored::expiring(
         &publication,

@@ -14,6 +14,7 @@ use flotte_proto::{BackupMessage, Publication, TraceContext};
 use parking_lot::Mutex;
 use prost::Message as _;
 
+use super::flags::Flags;
 use super::payload_files::{Counted, FiledPayload, PAYLOAD_BYTES_MIN, PayloadFiles};
 use crate::assemblies::PART_BYTES;
 
@@ -37,8 +38,7 @@ pub struct Stored {
     properties_bytes: u32,
     /// 0 unless the message is traced. No limit counts these bytes, because replicas of older versions lack them.
     trace_bytes: u8,
-    qos: u8,
-    retain: bool,
+    flags: Flags,
     /// How many queues hold the message. Snapshots and senders may keep it alive for longer, so the `Arc` cannot tell.
     holders: AtomicU32,
     /// Several queues have held the message.
@@ -158,8 +158,7 @@ impl Stored {
             topic_bytes: topic.len() as u32,
             properties_bytes: properties.len() as u32,
             trace_bytes: trace.len() as u8,
-            qos: publication.qos.min(2) as u8,
-            retain: publication.retain,
+            flags: Flags::of(publication),
             holders: AtomicU32::new(0),
             is_shared: AtomicBool::new(false),
             expires_at_ms,
@@ -174,12 +173,14 @@ impl Stored {
         let (topic, properties, payload) = self.parts()?;
         Ok(Publication {
             topic,
-            qos: u32::from(self.qos),
-            retain: self.retain,
+            qos: self.flags.qos().into(),
+            retain: self.flags.retain(),
             properties,
             payload,
             expiry_ms: None,
             retain_index: self.retain_index,
+            slot: self.slot(),
+            ordered: self.is_ordered(),
             trace: self.trace().map(Box::new),
         })
     }
@@ -189,12 +190,14 @@ impl Stored {
         let (topic_end, trace_at) = (self.topic_bytes as usize, self.trace_at());
         let head = BackupMessage {
             topic: self.data.slice(..topic_end),
-            qos: self.qos.into(),
-            retain: self.retain,
+            qos: self.flags.qos().into(),
+            retain: self.flags.retain(),
             properties: self.data.slice(topic_end..trace_at),
             expires_at_ms: self.expires_at_ms,
             since_ms: self.since_ms,
             was_retained: self.retain_index != 0,
+            slot: self.slot(),
+            ordered: self.is_ordered(),
             ..BackupMessage::default()
         };
         (head, self.held_bytes() as usize - COPY_BYTES - trace_at)
@@ -259,6 +262,15 @@ impl Stored {
         self.retain_index
     }
 
+    /// As `ordered` in [`Publication`].
+    pub fn is_ordered(&self) -> bool {
+        self.flags.is_ordered()
+    }
+
+    pub(super) fn slot(&self) -> u32 {
+        self.flags.slot()
+    }
+
     pub(super) fn topic(&self) -> &[u8] {
         &self.data[..self.topic_bytes as usize]
     }
@@ -289,7 +301,7 @@ impl Stored {
     }
 
     /// The bytes that this message counts in each queue that holds it.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub fn held_bytes(&self) -> u64 {
         self.size.bytes()
     }
 
@@ -362,8 +374,8 @@ impl Stored {
             topic: TopicName::parse(ByteStr::try_from(topic).ok()?).ok()?,
             payload,
             properties,
-            qos: QoS::try_from(self.qos).ok()?,
-            retain: self.retain,
+            qos: QoS::try_from(self.flags.qos()).ok()?,
+            retain: self.flags.retain(),
             // The sender does not need the publisher, because No Local was already applied.
             publisher: ClientId::default(),
             expires_at_ms: (self.expires_at_ms != 0).then(|| expires_at_ms(self.expires_at_ms)),

@@ -8,6 +8,7 @@ mod counts;
 mod enqueuing;
 mod expiring;
 mod filters;
+mod flags;
 mod loading;
 mod message;
 mod payload_files;
@@ -42,7 +43,9 @@ pub use queue::{PageSize, QueuedCopy};
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use room::{BacklogSum, Largest, QueueSizes, Room};
-pub use shares::{Absent, Apply, MOVES, News, ShareQueue, Shares, WIDE_WINDOW_MIN, lane_window};
+pub use shares::{
+    Absent, Apply, MOVES, News, ShareQueue, Shares, WIDE_WINDOW_MIN, slot_of_publisher,
+};
 pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;

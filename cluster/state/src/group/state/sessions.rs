@@ -231,7 +231,9 @@ impl GroupState {
         let mut reply = SettleReply::default();
         for (place, one) in (0..).zip(&settle.sessions) {
             if !one.share.is_empty() {
-                self.settle_shared(one, effects);
+                if !self.settle_shared(one, effects) && one.intake.is_some() {
+                    reply.elsewhere.push(place);
+                }
                 continue;
             }
             let client = self.clients.get(&one.client);

@@ -187,16 +187,16 @@ impl GroupState {
         }
     }
 
-    pub(super) fn settle_shared(&mut self, settled: &SettledSession, effects: &mut Effects) {
+    /// Returns whether the connection is still a member.
+    pub(super) fn settle_shared(
+        &mut self,
+        settled: &SettledSession,
+        effects: &mut Effects,
+    ) -> bool {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
-        shares.settle(
-            &settled.share,
-            &settled.client,
-            settled.epoch,
-            &settled.runs,
-            &mut apply,
-        );
+        let is_member = shares.settle(settled, &mut apply);
         effects.add(apply.news);
+        is_member
     }
 
     pub(super) fn sweep_shares(&mut self, due: &[Bytes], effects: &mut Effects) {

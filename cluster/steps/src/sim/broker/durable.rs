@@ -6,14 +6,16 @@ use std::sync::{Arc, Weak};
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{PageSize, QueueWatcher, QueuedCopy};
+use flotte_cluster_state::ledger::BatchStream;
 use flotte_proto::session_command::Command as Session;
 use flotte_proto::{
     Enqueue, Fate, OutboxKey, Overflow, Publication, QueueLimits, SettleReply, SettledSession,
     Subscribe, SubscribeReply, Subscription,
 };
+use prost::Message as _;
 
 use super::sessions::{Ack, Connected, PendingSub};
-use crate::clients::acks::{GATHER, QueueKey, notify_received};
+use crate::clients::acks::{GATHER, QueueKey, notify_waiters};
 use crate::clients::commands::{group_route, set_group_route};
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
@@ -275,12 +277,16 @@ impl Process {
             *place = settle.sessions.iter().filter(|one| key(one) < own).count() as u32;
         }
         settle.sessions.sort_by_key(key);
-        self.propose_session(
+        let command = Session::Settle(settle);
+        let stream = BatchStream::of_command(&command);
+        self.propose(
             ctx,
             group,
-            Session::Settle(settle),
-            |_, _, reply: SettleReply| {
-                notify_received(waiting, &reply);
+            stream,
+            command.into_bytes(),
+            |_, _, (index, reply)| {
+                let reply = SettleReply::decode(reply).expect("a replica encoded it");
+                notify_waiters(waiting, index, &reply);
             },
         );
     }

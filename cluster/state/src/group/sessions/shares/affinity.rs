@@ -44,7 +44,7 @@ impl Share {
 
     fn take_passed(&mut self) -> Option<(u64, usize)> {
         let tracks = self.returned.tracks(
-            |sequence| topic_hash(&self.queue, sequence) % SLOTS,
+            |sequence| slot_of(&self.queue, sequence),
             |key| member_of_track(&self.members, self.strategy, key),
         );
         let open = (0..self.members.len()).filter(|at| self.members[*at].has_capacity());
@@ -114,20 +114,10 @@ impl Share {
     /// The place of the member that a message waits for.
     pub fn member_of(&self, sequence: u64) -> Option<usize> {
         let key = TrackKey {
-            slot: topic_hash(&self.queue, sequence) % SLOTS,
+            slot: slot_of(&self.queue, sequence),
             refusers: self.returned.refusers(sequence),
         };
         member_of_track(&self.members, self.strategy, &key)
-    }
-
-    /// Chooses one of these places by the topic of a message, for `ByTopic`.
-    pub fn best_for_topic(
-        &self,
-        sequence: u64,
-        places: impl Iterator<Item = usize>,
-    ) -> Option<usize> {
-        let topic = topic_hash(&self.queue, sequence);
-        places.max_by_key(|at| score(topic, &self.members[*at].client))
     }
 
     /// Tells whether a round of assignments is due, although no message, acknowledgement or member has come.
@@ -160,13 +150,26 @@ fn member_of_track(members: &[Member], strategy: ShareStrategy, key: &TrackKey) 
     }
 }
 
-fn topic_hash(queue: &Queue, sequence: u64) -> u32 {
+/// The slot for all messages of a publisher. It is never 0, and must be the same in all versions.
+pub fn slot_of_publisher(client: &[u8]) -> u32 {
+    1 + crc32fast::hash(client) % (SLOTS - 1)
+}
+
+fn slot_of(queue: &Queue, sequence: u64) -> u32 {
+    let message = queue.copy(sequence).and_then(|copy| copy.message.as_ref());
+    match message.map_or(0, |message| message.slot()) {
+        0 => topic_hash(queue, sequence) % SLOTS,
+        slot => slot,
+    }
+}
+
+pub(super) fn topic_hash(queue: &Queue, sequence: u64) -> u32 {
     let message = queue.copy(sequence).and_then(|copy| copy.message.as_ref());
     message.map_or(0, |message| crc32fast::hash(message.topic()))
 }
 
 /// Rendezvous hash of a topic and a member, so few topics move when members change. It must be the same in all versions.
-fn score(topic: u32, client: &[u8]) -> u64 {
+pub(super) fn score(topic: u32, client: &[u8]) -> u64 {
     // The finalizer of SplitMix64.
     let value = u64::from(topic) << 32 | u64::from(crc32fast::hash(client));
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -10,11 +10,14 @@ use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;
 use flotte_proto::JoinShare;
 
+use super::credit::Credit;
+use super::legacy;
+
 /// A member with this many unsettled bytes gets no further message. Its node holds them in memory.
 const BYTES_MAX: u64 = 32 << 20;
 /// The same for each lane of a queue with lanes.
 const LANE_BYTES_MAX: u64 = 4 << 20;
-/// A member with a smaller window wants few jobs at a time. Each lane assigns it only one.
+/// A member with a smaller window wants few jobs at a time.
 pub const WIDE_WINDOW_MIN: u32 = 16;
 
 /// A message assigned to a member.
@@ -71,6 +74,8 @@ pub(super) struct Member {
     pub is_stalled: bool,
     /// The keys of the pending moves to previous connections. Those messages may come back, so no later message passes them.
     pub stray_moves: BTreeSet<u64>,
+    /// `None` while the member is offline, or below feature level 10.
+    pub credit: Option<Credit>,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -115,17 +120,13 @@ impl Terms {
 
 /// The window of a member in each of this number of lanes. It uses at most half of the lane's packet ids, so new messages do not
 /// get the ids that the previous connection left open.
-pub fn lane_window(join: &JoinShare, lanes: u32) -> u32 {
+fn lane_window(join: &JoinShare, lanes: u32) -> u32 {
     let Some(ids) = join.ids.checked_div(lanes) else {
         return join.window;
     };
-    let window = if join.window < WIDE_WINDOW_MIN {
-        join.window.min(1)
-    } else if join.options & 3 == QoS::ExactlyOnce as u32 {
-        // No other member can get these messages, so all lanes together must not assign more than one queue would.
-        (join.window / lanes).max(1)
-    } else {
-        join.window
+    let window = match join.credit {
+        Some(_) => join.window,
+        None => legacy::lane_window(join, lanes),
     };
     window.min((ids / 2).max(1))
 }
@@ -144,6 +145,7 @@ impl Member {
             full_since_ms: 0,
             is_stalled: false,
             stray_moves: BTreeSet::new(),
+            credit: None,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
@@ -157,7 +159,8 @@ impl Member {
             _ => self.bytes < LANE_BYTES_MAX,
         };
         let is_ready = self.node.is_some() && self.stray_moves.is_empty();
-        is_ready && self.load() < self.terms.window.into() && has_room
+        let has_credit = self.credit.is_none_or(|credit| credit.left > 0);
+        is_ready && has_credit && self.load() < self.terms.window.into() && has_room
     }
 
     /// How many places of the window are used.
@@ -223,9 +226,13 @@ impl Member {
 
     /// Settles a message. Returns its state, or `None` if it was settled before.
     pub fn settle(&mut self, number: u64) -> Option<Given> {
+        self.remove(number).inspect(|_| self.full_since_ms = 0)
+    }
+
+    /// Like `settle`, but it is no sign of progress.
+    pub fn remove(&mut self, number: u64) -> Option<Given> {
         let (given, bytes) = self.given.remove(&number)?;
         self.bytes -= bytes;
-        self.full_since_ms = 0;
         Some(given)
     }
 
@@ -270,7 +277,7 @@ impl Member {
 
     /// Marks the member as offline and returns its assigned messages with their numbers. The numbering does not restart.
     pub fn leave(&mut self) -> Vec<(u64, Given)> {
-        (self.node, self.bytes) = (None, 0);
+        (self.node, self.bytes, self.credit) = (None, 0, None);
         (self.full_since_ms, self.is_stalled) = (0, false);
         let given = std::mem::take(&mut self.given).into_iter();
         given.map(|(number, (given, _))| (number, given)).collect()

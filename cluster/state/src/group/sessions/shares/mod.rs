@@ -4,11 +4,13 @@
 
 mod affinity;
 mod backup;
+mod credit;
 mod former;
 mod gaps;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod lanes;
+mod legacy;
 mod limits;
 mod member;
 mod moves;
@@ -26,15 +28,17 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub use affinity::slot_of_publisher;
 use bytes::Bytes;
+use credit::Credit;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication,
-    SettledRun, ShareLane, ShareStrategy, Wants,
+    SettledSession, ShareLane, ShareStrategy, Wants,
 };
+pub use member::WIDE_WINDOW_MIN;
 use member::{Member, Terms, watcher_key};
-pub use member::{WIDE_WINDOW_MIN, lane_window};
 use moves::Moves;
 use share::{SentEnd, Share, ShareContext};
 pub use summary::ShareQueue;
@@ -88,9 +92,7 @@ impl Absent {
             client: self.client,
             epoch: self.epoch,
             ended: true,
-            sent_end: None,
-            completes: false,
-            former: Bytes::new(),
+            ..LeaveShare::default()
         }
     }
 }
@@ -152,8 +154,7 @@ impl Shares {
             return reply;
         };
         let limits = join.limits.unwrap_or_default();
-        let needs_queue = join.durable && (join.options & 3 > 0 || limits.qos0);
-        if !self.all.contains_key(text) && (needs_queue || join.lane.is_some()) {
+        if !self.all.contains_key(text) && (needs_queue(join) || join.lane.is_some()) {
             let mut share = Share::new(text, limits, index);
             share.strategy = join.strategy();
             share.lane = join.lane.or((join.lanes > 0).then_some(ShareLane {
@@ -169,41 +170,8 @@ impl Shares {
             return reply;
         };
         reply.lane = share.lane;
-        let terms = Terms::in_lane(join, share.lanes());
         let joined = self.change(text, apply, |share, context| {
-            let at = share.place_of(&join.client).unwrap_or_else(|| {
-                let member = Member::new(text, &join.client, terms, share.next_number);
-                share.members.push(member);
-                share.members.len() - 1
-            });
-            if share.members[at].epoch > join.epoch {
-                return None;
-            }
-            let is_new_connection = share.members[at].epoch < join.epoch;
-            if is_new_connection {
-                // The previous connection may still be open, and all of its assigned messages may have been sent.
-                share.leave(at, SentEnd::Unknown, context);
-                if join.resumes {
-                    let member = &mut share.members[at];
-                    member.resume(|sequence| {
-                        let waits = share.returned.remove(sequence);
-                        waits.then(|| share.queue.bytes_of(sequence))
-                    });
-                    context.news.push(Arc::clone(&member.watcher_key));
-                }
-            }
-            if needs_queue {
-                (share.limits, share.strategy) = (limits, join.strategy());
-            }
-            // The member may have other rights now.
-            share.returned.forget_member(&join.client);
-            let member = &mut share.members[at];
-            member.left_open.clear();
-            (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);
-            if is_new_connection && share.strategy == ShareStrategy::WaitSticky {
-                share.move_to_end(at);
-            }
-            Some(share.wanted())
+            share.join(join, node, context)
         });
         match joined.flatten() {
             Some(wanted) => reply.wants = Some(wanted),
@@ -216,6 +184,9 @@ impl Shares {
     pub fn leave(&mut self, leave: &LeaveShare, apply: &mut Apply<'_>) -> Option<Arc<str>> {
         let text = std::str::from_utf8(&leave.share).ok()?;
         let was_offline = self.change(text, apply, |share, context| {
+            if leave.unused {
+                return Some(share.was_left_offline);
+            }
             share.release_former(&leave.client, context.counts);
             let at = share.place_of(&leave.client)?;
             if share.members[at].epoch != leave.epoch {
@@ -231,8 +202,7 @@ impl Shares {
         })??;
         let share = self.all.get_mut(text)?;
         share.was_left_offline = was_offline;
-        // Only the home group knows whether the share has members.
-        (share.members.is_empty() && share.other_lane().is_none()).then_some(())?;
+        (share.is_unused() && !leave.keeps_queue).then_some(())?;
         self.end(text, apply)
     }
 
@@ -278,23 +248,18 @@ impl Shares {
         })
     }
 
-    /// Records the outcomes that a member's node reports for assigned messages.
-    pub fn settle(
-        &mut self,
-        text: &[u8],
-        client: &[u8],
-        epoch: u64,
-        runs: &[SettledRun],
-        apply: &mut Apply<'_>,
-    ) {
-        let text = std::str::from_utf8(text).unwrap_or_default();
-        self.change(text, apply, |share, context| {
-            share.settle_former(client, runs, context.counts);
-            let at = share.place_of(client);
-            if let Some(at) = at.filter(|at| share.members[*at].epoch == epoch) {
-                share.settle(at, runs, context);
-            }
+    /// Records what a member's node reports about assigned messages. Returns whether that connection is still a member.
+    pub fn settle(&mut self, settled: &SettledSession, apply: &mut Apply<'_>) -> bool {
+        let text = std::str::from_utf8(&settled.share).unwrap_or_default();
+        let node = self.change(text, apply, |share, context| {
+            share.settle_former(&settled.client, &settled.runs, context.counts);
+            let at = share.place_of(&settled.client);
+            let at = at.filter(|at| share.members[*at].epoch == settled.epoch)?;
+            let node = share.members[at].node;
+            share.settle(at, settled, context);
+            node
         });
+        node.flatten().is_some()
     }
 
     /// Tells whether a share has accepted a key.
@@ -371,6 +336,14 @@ impl Shares {
         })
     }
 
+    /// The shares that have no members, and wait for one that the routes have named.
+    pub fn unused(&self) -> impl Iterator<Item = &str> {
+        self.all
+            .values()
+            .filter(|one| one.is_unused())
+            .map(|one| &*one.text)
+    }
+
     /// Members that are not connected.
     pub fn absent(&self) -> impl Iterator<Item = Absent> {
         self.all.values().flat_map(|share| {
@@ -422,11 +395,6 @@ impl Shares {
     pub(super) fn check_invariants(&self) -> u64 {
         let shares = self.all.values();
         let queues = shares.map(|share| {
-            let may_be_empty = share.other_lane().is_some();
-            assert!(
-                may_be_empty || !share.members.is_empty(),
-                "a share without members"
-            );
             share.check_invariants(&self.moves);
             u64::from(share.queue.len())
         });
@@ -435,6 +403,57 @@ impl Shares {
 }
 
 impl Share {
+    /// Returns `None` if the client has a newer connection.
+    fn join(
+        &mut self,
+        join: &JoinShare,
+        node: NodeRef,
+        context: &mut ShareContext<'_>,
+    ) -> Option<GroupWants> {
+        let terms = Terms::in_lane(join, self.lanes());
+        let at = self.place_of(&join.client).unwrap_or_else(|| {
+            let member = Member::new(&self.text, &join.client, terms, self.next_number);
+            self.members.push(member);
+            self.members.len() - 1
+        });
+        if self.members[at].epoch > join.epoch {
+            return None;
+        }
+        let is_new_connection = self.members[at].epoch < join.epoch;
+        if is_new_connection {
+            // The previous connection may still be open, and all of its assigned messages may have been sent.
+            self.leave(at, SentEnd::Unknown, context);
+            self.members[at].credit = join.credit.map(|left| Credit { taken_end: 0, left });
+            if join.resumes {
+                let member = &mut self.members[at];
+                member.resume(|sequence| {
+                    let waits = self.returned.remove(sequence);
+                    waits.then(|| self.queue.bytes_of(sequence))
+                });
+                context.news.push(Arc::clone(&member.watcher_key));
+            }
+        }
+        if needs_queue(join) {
+            (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
+        }
+        // The member may have other rights now.
+        self.returned.forget_member(&join.client);
+        let member = &mut self.members[at];
+        member.left_open.clear();
+        (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);
+        if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
+            self.move_to_end(at);
+        } else if is_new_connection {
+            self.spread_turns(join);
+        }
+        Some(self.wanted())
+    }
+
+    /// Only the home group knows whether the share has members.
+    fn is_unused(&self) -> bool {
+        self.members.is_empty() && self.other_lane().is_none()
+    }
+
     fn wanted(&self) -> GroupWants {
         let wants = match self.limits.qos0 {
             true => Wants::All,
@@ -446,6 +465,10 @@ impl Share {
             lanes: self.lanes(),
         }
     }
+}
+
+fn needs_queue(join: &JoinShare) -> bool {
+    join.durable && (join.options & 3 > 0 || join.limits.is_some_and(|limits| limits.qos0))
 }
 
 fn absent(text: &str, member: &Member) -> Absent {

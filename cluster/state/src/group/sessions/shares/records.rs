@@ -5,11 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_proto::given_record::State;
 use flotte_proto::{
-    FormerMemberRecord, GivenRecord, JoinShare, LeftOpenRecord, MemberRecord, MoveRecord,
-    MovesRecord, Owner, QueueRecord,
+    FormerMemberRecord, GivenRecord, IntakeReport, JoinShare, LeftOpenRecord, MemberRecord,
+    MoveRecord, MovesRecord, Owner, QueueRecord,
 };
 
 use super::Shares;
+use super::credit::Credit;
 use super::former::Former;
 use super::member::{Given, Member, Terms};
 use super::moves::Move;
@@ -98,6 +99,10 @@ impl Shares {
             (restored.epoch, restored.node) = (terms.epoch, member.owner.map(node_ref));
             let open = member.left_open.iter();
             restored.left_open = open.map(|one| (one.number, one.sequence)).collect();
+            restored.credit = member.intake.map(|one| Credit {
+                taken_end: one.taken_end,
+                left: one.credit,
+            });
             restored.repeated_end = member.repeated_end;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
             restored.stray_moves.extend(member.stray_moves);
@@ -184,6 +189,8 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             lanes: 0,
             lane: None,
             ids: member.terms.lane_ids,
+            credit: None,
+            turn: 0,
         }),
         owner: member.node.map(|node| Owner {
             node_id: node.node.0,
@@ -196,6 +203,11 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
         left_open: open.collect(),
         repeated_end: member.repeated_end,
         full_since_ms: member.full_since_ms,
+        intake: member.credit.map(|one| IntakeReport {
+            taken_end: one.taken_end,
+            credit: one.left,
+            gives_back: None,
+        }),
         stalled: member.is_stalled,
         stray_moves: member.stray_moves.iter().copied().collect(),
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, MovedCopy, Overflow, Publication, QueueLimits, SettledRun, ShareLane,
+    Fate, LeaveShare, MovedCopy, Overflow, Publication, QueueLimits, SettledSession, ShareLane,
     ShareStrategy,
 };
 use smallvec::SmallVec;
@@ -195,7 +195,7 @@ impl Share {
         }
     }
 
-    fn assign(&mut self, context: &mut ShareContext<'_>) {
+    pub fn assign(&mut self, context: &mut ShareContext<'_>) {
         let mut passes = 0;
         while self.has_waiting() && self.with_capacity().next().is_some() {
             let next = if self.has_affinity() {
@@ -211,6 +211,9 @@ impl Share {
             }
             let bytes = self.queue.bytes_of(sequence);
             let member = &mut self.members[at];
+            if let Some(credit) = &mut member.credit {
+                credit.left -= 1;
+            }
             let qos = self.queue.copy(sequence).map_or(0, |copy| copy.qos);
             // [MQTT-4.8.2-3]
             let qos = qos.min(member.terms.options.qos as u8);
@@ -263,13 +266,14 @@ impl Share {
         };
         let mut open = self.with_capacity().filter(is_willing);
         match self.strategy {
-            ShareStrategy::Sticky => open.min(),
             ShareStrategy::LeastInflight => open.min_by_key(|at| self.members[*at].load()),
-            ShareStrategy::ByTopic if self.members.len() > 1 => self.best_for_topic(sequence, open),
+            ShareStrategy::Sticky | ShareStrategy::ByTopic => {
+                self.chosen_without_waiting(sequence, open)
+            }
             ShareStrategy::WaitByTopic | ShareStrategy::WaitSticky => self
                 .member_of(sequence)
                 .filter(|at| self.members[*at].has_capacity()),
-            ShareStrategy::InTurn | ShareStrategy::ByTopic => open.next(),
+            ShareStrategy::InTurn => open.next(),
         }
     }
 
@@ -299,13 +303,13 @@ impl Share {
     }
 
     /// Records the outcomes that a member's node reports for assigned messages.
-    pub fn settle(&mut self, at: usize, runs: &[SettledRun], context: &mut ShareContext<'_>) {
+    pub fn settle(&mut self, at: usize, settled: &SettledSession, context: &mut ShareContext<'_>) {
         let mut is_busy = false;
-        if runs.is_empty() {
+        if settled.runs.is_empty() && settled.intake.is_none_or(|one| one.gives_back.is_none()) {
             // The member works on the messages of other lanes.
             self.members[at].full_since_ms = 0;
         }
-        for run in runs {
+        for run in &settled.runs {
             let end = run.first.saturating_add(run.count.into());
             let open = self.members[at].given(run.first).map(|(number, ..)| number);
             let open: SmallVec<[u64; 8]> = open.take_while(|number| *number < end).collect();
@@ -346,10 +350,10 @@ impl Share {
             }
         }
         if is_busy {
-            // The other members choose first.
-            let window = std::mem::take(&mut self.members[at].terms.window);
-            self.assign(context);
-            self.members[at].terms.window = window;
+            self.assign_deferred(at, context);
+        }
+        if let Some(report) = settled.intake.filter(|_| self.members[at].node.is_some()) {
+            self.handle_intake(at, report, context);
         }
         self.deal(context);
     }
@@ -367,6 +371,9 @@ impl Share {
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
         let counts = &mut *context.counts;
         self.returned.handle_members_changed();
+        let taken_end = self.members[at]
+            .credit
+            .map_or(u64::MAX, |one| one.taken_end);
         for (number, given) in self.members[at].leave() {
             match given {
                 Given::Offered(sequence) => drop(self.returned.insert(sequence)),
@@ -388,7 +395,9 @@ impl Share {
                     self.done(sequence, Fate::Handed, counts)
                 }
                 // [MQTT-4.8.2-4], [MQTT-4.8.2-5]
-                SentEnd::Unknown if is_exact => self.done(sequence, Fate::Abandoned, counts),
+                SentEnd::Unknown if is_exact && number < taken_end => {
+                    self.done(sequence, Fate::Abandoned, counts)
+                }
                 SentEnd::At(end) if is_exact && number < end => {
                     self.done(sequence, Fate::Abandoned, counts);
                 }

@@ -6,7 +6,7 @@ use flotte_proto::{
 };
 
 use super::*;
-use crate::group::{GroupMachine, PageSize, lane_window};
+use crate::group::{GroupMachine, PageSize};
 
 const SHARE: &str = "$share/g/a/#";
 
@@ -366,20 +366,4 @@ fn a_member_stays_within_the_packet_ids_of_its_lane() {
         }];
         lane.run(A, Command::Settle(Settle { sessions }));
     }
-}
-
-#[test]
-fn the_lanes_divide_a_window_at_qos_2_and_give_one_job_to_a_member_that_takes_few() {
-    let windows = [(true, 1, 16), (true, 2, 17), (false, 2, 17), (true, 1, 15)];
-    let windows = windows.map(|(durable, options, window)| {
-        let join = JoinShare {
-            durable,
-            options,
-            window,
-            ids: 1_024,
-            ..joining("c")
-        };
-        lane_window(&join, 2)
-    });
-    assert_eq!(windows, [16, 8, 8, 1]);
 }

@@ -1,12 +1,12 @@
 //! A node's side of a member of a share: it joins, sends what the queue assigns, reports the outcomes, and leaves.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::Shares;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_mqtt::packet::SubscribeOptions;
@@ -15,11 +15,13 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
 use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::session::{PAGE, Session, delivery_of};
 use super::{FILTERS, WINDOW, job_of, keeper_of, limits, subscription};
 use crate::clients::acks::{GATHER_SHARED, QueueKey};
+use crate::clients::intake::{Job, LaneTerms, Report, TICK_MS, Way, Window};
 use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, join_of_lanes, page};
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
@@ -36,8 +38,12 @@ pub(super) struct Member {
     joined: Rc<Cell<(u64, u32)>>,
     /// One past the number of the last copy that was read.
     read_end: u64,
-    /// The numbers of the QoS 2 jobs that moved into the session, and may not have reached the client.
-    moved: VecDeque<u64>,
+    /// The same for the copies that were passed on to the client.
+    sent_end: u64,
+    /// The log index of the last give-back.
+    gave_back: u64,
+    /// The reports that the lane has committed, each with its index, and whether the client was still a member.
+    committed: Arc<Mutex<Vec<(Report, u64, bool)>>>,
     /// The QoS 1 jobs that the connection holds, each with its number. `Outbound` drops a copy when it is acknowledged.
     held: Vec<(u64, usize, Arc<Held>)>,
 }
@@ -103,7 +109,13 @@ impl Process {
         } else {
             0
         };
-        let join = ShareTerms { lanes, ..terms }.join(key, level);
+        let credit = (level >= FeatureLevel::TAKEN_JOBS).then_some(WINDOW.into());
+        let join = ShareTerms {
+            lanes,
+            credit,
+            ..terms
+        }
+        .join(key, level);
         self.join_lane(
             ctx,
             conn,
@@ -155,6 +167,14 @@ impl Process {
         join: JoinShare,
         then: impl Then<JoinShareReply>,
     ) -> Option<()> {
+        let terms = LaneTerms {
+            window: join.window,
+            is_home: join.lane.is_none(),
+            ..LaneTerms::default()
+        };
+        self.session(conn)?
+            .intake
+            .handle_lane(place, terms, join.window);
         let member = self
             .session(conn)?
             .members
@@ -169,7 +189,9 @@ impl Process {
                 has_news: false,
                 joined: Rc::new(Cell::new((NOT_JOINED, 0))),
                 read_end: 0,
-                moved: VecDeque::new(),
+                sent_end: 0,
+                gave_back: 0,
+                committed: Arc::default(),
                 held: Vec::new(),
             });
         let (joined, watcher) = (Rc::downgrade(&member.joined), Arc::clone(&member.watcher));
@@ -199,56 +221,107 @@ impl Process {
         let places: Vec<Place> = self.session(conn)?.members.keys().copied().collect();
         for place in places {
             self.fetch_jobs(ctx, conn, place);
-            let session = self.session(conn)?;
-            let member = session.members.get_mut(&place)?;
-            let mut done = member.take_dropped();
-            // The session holds only the last of the moved jobs, so the client has the others.
-            let has = member
-                .moved
-                .len()
-                .saturating_sub(session.outbound.held_stored());
-            done.extend(member.moved.drain(..has));
-            let key = member.key.clone();
+            let member = self.session(conn)?.members.get_mut(&place)?;
+            let (key, done) = (member.key.clone(), member.take_dropped());
             self.settle_shared(ctx, place.1, &key, &done, Fate::Handed);
+        }
+        let has_credit = self.meta().feature_level() >= FeatureLevel::TAKEN_JOBS;
+        self.session(conn)?.intake.has_credit = has_credit;
+        while self.take_job(ctx, conn).is_some() {}
+        while self.report_intake(ctx, conn).is_some() {}
+        let session = self.session(conn)?;
+        if session.intake.needs_tick() && !std::mem::replace(&mut session.is_ticking, true) {
+            self.later(ctx, ms(TICK_MS), move |this, ctx| {
+                if let Some(session) = this.session(conn) {
+                    session.is_ticking = false;
+                    session.intake.handle_tick(now_ms(ctx));
+                }
+            });
         }
         Some(())
     }
 
     fn fetch_jobs(&mut self, ctx: &mut Ctx, conn: usize, place: Place) -> Option<()> {
-        let ((filter, group), member) = (place, self.session(conn)?.members.get_mut(&place)?);
-        let (key, (joined, lanes), mut from) =
-            (member.key.clone(), member.joined.get(), member.read_end);
-        if !std::mem::take(&mut member.has_news) && self.group(group).is_some() {
+        let Session {
+            members, intake, ..
+        } = self.session(conn)?;
+        let member = members.get_mut(&place)?;
+        for (report, index, is_member) in member.committed.lock().drain(..) {
+            intake.handle_committed(place, report, is_member, now_ms(ctx));
+            (member.gave_back, member.has_news) = (index, true);
+        }
+        let (key, mut from) = (member.key.clone(), member.read_end);
+        let index = member.joined.get().0.max(member.gave_back);
+        if !std::mem::take(&mut member.has_news) && self.group(place.1).is_some() {
             return None;
         }
-        let ids = IdBlock::choose(filter as u64, std::iter::empty()).of_lane(group.0, lanes);
         loop {
-            let page = page(self.readable(ctx, group)?, &key, joined, from, PAGE);
+            let page = page(self.readable(ctx, place.1)?, &key, index, from, PAGE);
             from = page.last()?.sequence + 1;
-            let Session {
-                members,
-                outbound,
-                written,
-                ..
-            } = self.session(conn)?;
-            let member = members.get_mut(&place)?;
-            member.read_end = from;
-            for copy in &page {
+            self.session(conn)?.members.get_mut(&place)?.read_end = from;
+            for copy in page {
+                let (intake, number) = (&mut self.session(conn)?.intake, copy.sequence);
                 if copy.message.is_none() {
-                    member.moved.push_back(copy.sequence);
+                    intake.handle_arrived(place, now_ms(ctx));
+                    self.settle_shared(ctx, place.1, &key, &[number], Fate::Handed);
                     continue;
                 }
-                let (stage, mut delivery) = delivery_of(copy);
-                let held = Arc::new(Held {
-                    filter: subscription(filter),
-                    id: ids.packet_id(copy.sequence),
-                });
-                let job = job_of(&delivery.message.payload)?;
-                delivery.share = Some(Arc::clone(&held) as _);
-                member.held.push((copy.sequence, job, held));
-                let _ = outbound.enqueue_at(stage, delivery, 0, written);
+                let way = Way::of(&copy, Way::Moved);
+                intake.handle_job(place, Job { number, way, copy }, now_ms(ctx));
             }
         }
+    }
+
+    fn take_job(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
+        let Session {
+            members,
+            intake,
+            outbound,
+            written,
+            ..
+        } = self.session(conn)?;
+        let window = Window {
+            free: outbound.capacity(),
+            jobs: outbound.inflight(),
+        };
+        let (place, Job { number, way, copy }) = intake.poll_job(window, now_ms(ctx))?;
+        let ((filter, group), member) = (place, members.get_mut(&place)?);
+        member.sent_end = number + 1;
+        if way == Way::Moved {
+            intake.handle_accepted(place, false, now_ms(ctx));
+            let key = member.key.clone();
+            self.settle_shared(ctx, group, &key, &[number], Fate::Accepted);
+            return Some(());
+        }
+        let ids = IdBlock::choose(filter as u64, std::iter::empty())
+            .of_lane(group.0, member.joined.get().1);
+        let (stage, mut delivery) = delivery_of(&copy);
+        let held = Arc::new(Held {
+            filter: subscription(filter),
+            id: ids.packet_id(number),
+        });
+        delivery.share = Some(Arc::clone(&held) as _);
+        member
+            .held
+            .push((number, job_of(&delivery.message.payload)?, held));
+        let _ = outbound.enqueue_at(stage, delivery, 0, written);
+        Some(())
+    }
+
+    /// All sessions are durable, so only a give-back waits for its commit.
+    fn report_intake(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
+        let session = self.session(conn)?;
+        let (place, report) = session.intake.poll_report(now_ms(ctx))?;
+        let member = session.members.get_mut(&place)?;
+        let (key, committed) = (member.key.clone(), Arc::clone(&member.committed));
+        let confirm = report.gives_back.then(|| {
+            member.gave_back = NOT_JOINED;
+            Box::new(move |index, is_member| committed.lock().push((report, index, is_member))) as _
+        });
+        let acks = self.life().sessions.settled.entry(place.1).or_default();
+        acks.handle_intake(key, report.to_wire(now_ms(ctx) as u32), confirm);
+        self.later(ctx, ms(0), move |this, ctx| this.flush_acks(ctx, place.1));
+        Some(())
     }
 
     fn settle_shared(
@@ -287,6 +360,7 @@ impl Process {
             .members
             .extract_if(.., |place, _| place.0 == filter)
             .collect();
+        session.intake.handle_leave(|place| place.0 == filter);
         drop(session.outbound.take_unsent_shared(&subscription(filter)));
         for ((_, group), mut member) in lanes {
             let unsent = member.take_dropped();
@@ -334,10 +408,14 @@ impl Member {
             share: self.key.share.clone(),
             client: self.key.client.clone(),
             epoch: self.key.epoch,
-            sent_end: Some(self.read_end),
+            sent_end: Some(self.sent_end),
             ..LeaveShare::default()
         }
     }
+}
+
+fn now_ms(ctx: &Ctx) -> u64 {
+    ctx.now / 1_000_000
 }
 
 fn terms(filter: usize) -> ShareTerms {
@@ -346,7 +424,7 @@ fn terms(filter: usize) -> ShareTerms {
         id: 0,
         window: WINDOW.into(),
         is_durable: true,
-        is_restricted: false,
+        credit: None,
         is_known: false,
         limits: limits(),
         strategy: FILTERS[filter].strategy.expect("the filter is shared"),

@@ -24,6 +24,7 @@ use super::member::{Member, Place};
 use super::{FILTERS, Packet, WINDOW, filter_of, job_of, limits, subscription};
 use crate::clients::acks::{GATHER, QueueKey};
 use crate::clients::commands::{group_route, set_group_route};
+use crate::clients::intake::Intake;
 use crate::sim::broker::sessions::PendingSub;
 use crate::sim::node::process::{Process, Then, ms};
 use crate::sim::world::ctx::Ctx;
@@ -42,6 +43,8 @@ pub(super) struct Session {
     pub written: BytesMut,
     /// The memberships in shares, by filter and lane.
     pub members: BTreeMap<Place, Member>,
+    pub intake: Intake<Place, QueuedCopy>,
+    pub is_ticking: bool,
     /// The packets that wait behind a PUBLISH, which waits for the outbox.
     unread: VecDeque<Packet>,
     /// The end of the queue when the connection began.
@@ -150,6 +153,8 @@ impl Process {
             outbound: Outbound::stored(Arc::default(), inherited_end),
             written: BytesMut::new(),
             members: BTreeMap::new(),
+            intake: Intake::default(),
+            is_ticking: false,
             unread: VecDeque::new(),
             inherited_end,
             has_news: true,

@@ -1,10 +1,13 @@
 //! Step-by-step tests of the shared subscriptions of a group.
 
 mod backlogs;
+mod credit;
 mod former;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_proto::{Enqueue, Fate, MovedCopy, Overflow, QueueLimits, ShareStrategy};
+use flotte_proto::{
+    Enqueue, Fate, IntakeReport, MovedCopy, Overflow, QueueLimits, SettledRun, ShareStrategy,
+};
 use proptest::prelude::*;
 
 use super::*;
@@ -103,9 +106,26 @@ impl Bench {
             count,
             fate: fate.into(),
         };
-        self.change(|shares, apply| {
-            shares.settle(SHARE.as_bytes(), client.as_bytes(), epoch, &[run], apply);
-        });
+        self.report(client, epoch, vec![run], None);
+    }
+
+    fn report(
+        &mut self,
+        client: &str,
+        epoch: u64,
+        runs: Vec<SettledRun>,
+        intake: Option<IntakeReport>,
+    ) -> bool {
+        let (share, client) = (SHARE.into(), client.to_owned().into());
+        let settled = SettledSession {
+            share,
+            client,
+            epoch,
+            runs,
+            intake,
+            replayed: Vec::new(),
+        };
+        self.change(|shares, apply| shares.settle(&settled, apply))
     }
 
     fn leave(&mut self, client: &str, epoch: u64, sent_end: Option<u64>) -> bool {
@@ -255,6 +275,8 @@ fn a_member_that_unsubscribes_completes_what_it_was_sent() {
         sent_end: Some(1),
         completes: true,
         former: Bytes::new(),
+        keeps_queue: false,
+        unused: false,
     };
     assert!(
         bench
@@ -350,6 +372,7 @@ enum Step {
     Publish(u32),
     Settle(usize, u64, u32, Fate),
     Moved(bool),
+    Intake(usize, u64, u32, Option<u32>),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -365,6 +388,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => (member.clone(), 0..3u32, 1..4u32).prop_map(|(who, qos, window)| Step::Join(who, qos, window)),
         1 => (member.clone(), proptest::option::of(0..9u64), any::<bool>())
             .prop_map(|(who, end, ended)| Step::Leave(who, end, ended)),
+        2 => (member.clone(), 0..9u64, 0..3u32, any::<Option<u32>>())
+            .prop_map(|(who, end, credit, back)| Step::Intake(who, end, credit, back)),
         4 => (0..3u32).prop_map(Step::Publish),
         4 => (member, 0..3u64, 1..3u32, proptest::sample::select(fates))
             .prop_map(|(who, first, count, fate)| Step::Settle(who, first, count, fate)),
@@ -408,6 +433,9 @@ proptest! {
                     let mut members = members.filter(|one| *one.client == *names[who].as_bytes());
                     let first = first + members.next().map_or(0, |member| member.first());
                     bench.settle(names[who], epochs[who], first, count, fate);
+                }
+                Step::Intake(who, taken_end, credit, gives_back) => {
+                    bench.report(names[who], epochs[who], vec![], Some(IntakeReport { taken_end, credit, gives_back }));
                 }
                 Step::Moved(taken) => {
                     if let Some((key, _)) = bench.moving().into_iter().next() {

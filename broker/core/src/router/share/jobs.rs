@@ -1,0 +1,302 @@
+//! Runs the [`Intake`] of a connection: reads the lanes into it, sends the jobs that it takes, and proposes its reports. All of that
+//! happens under the lock of the output.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Way, Window};
+use flotte_cluster::id::GroupId;
+use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::wire::Fate;
+use flotte_config::shared::Strategy;
+use flotte_mqtt::QoS;
+
+use super::consumer::{Assigned, ShareConsumer};
+use crate::router::Router;
+use crate::session::{Output, Session, now_ms};
+
+/// The pause after a session group has not answered.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// The address of a consumer, and the group of a lane.
+type LaneKey = (usize, GroupId);
+
+/// The memberships of one connection in shared queues, and their jobs.
+#[derive(Debug, Default)]
+pub(crate) struct Jobs {
+    pub(super) intake: Intake<LaneKey, Assigned>,
+    pub(super) members: Vec<Member>,
+    /// The jobs that have moved into the session. The replica that this node reads may not show them yet.
+    unseen: VecDeque<Assigned>,
+    /// The session is durable, and has had a shared subscription at QoS 2.
+    has_moves: bool,
+    pub(super) is_ticking: bool,
+    /// The jobs of the client at the last look, and whether it has completed one since the lanes last heard of that.
+    pub(super) open: usize,
+    pub(super) has_worked: bool,
+    pub(super) work_reported_ms: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub consumer: Arc<ShareConsumer>,
+    pub terms: LaneTerms,
+    /// The credit of its joins.
+    credit: u32,
+    /// The number of lanes and the terms that the intake knows.
+    known: (u32, LaneTerms),
+}
+
+impl Router {
+    /// Call before each join. Returns the credit to join with.
+    pub(super) fn add_member(
+        &self,
+        session: &Session,
+        consumer: &Arc<ShareConsumer>,
+        window: u32,
+        qos: QoS,
+    ) -> Option<u32> {
+        let mut output = session.output().lock();
+        (!session.is_ended()).then_some(())?;
+        let is_bound = matches!(
+            self.strategy,
+            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
+        );
+        let terms = LaneTerms {
+            window,
+            is_bound,
+            ..LaneTerms::default()
+        };
+        let mut jobs = output.detach_jobs().unwrap_or_default();
+        jobs.has_moves |= session.stored().is_some() && qos == QoS::ExactlyOnce;
+        let credit = terms.credit_for(jobs.window(session, &output).free.max(1));
+        let jobs = output.attach_jobs(jobs);
+        let at = jobs.place_of(address(consumer)).unwrap_or_else(|| {
+            jobs.members.push(Member {
+                consumer: Arc::clone(consumer),
+                terms,
+                credit,
+                known: Default::default(),
+            });
+            jobs.members.len() - 1
+        });
+        jobs.members[at].terms = terms;
+        self.has_credit(jobs).then(|| jobs.members[at].credit)
+    }
+
+    /// Call before the member leaves.
+    pub(super) fn remove_member(&self, session: &Session, consumer: &ShareConsumer) {
+        if let Some(jobs) = session.output().lock().jobs() {
+            jobs.members
+                .retain(|one| address(&one.consumer) != address(consumer));
+            jobs.intake
+                .handle_leave(|(member, _)| member == address(consumer));
+        }
+    }
+
+    /// Reads what the lanes of a member have assigned, and sends what fits.
+    pub(super) fn read_jobs(
+        &self,
+        session: &Arc<Session>,
+        consumer: &ShareConsumer,
+        output: &mut Output,
+    ) {
+        let Some(jobs) = output.jobs() else { return };
+        let Some(at) = jobs.place_of(address(consumer)) else {
+            return;
+        };
+        let (member, had_unseen) = (&mut jobs.members[at], !jobs.unseen.is_empty());
+        let exact = session.stored().map_or(Way::Committed, |_| Way::Moved);
+        loop {
+            member.terms.is_paused = !self.fetched.may_read(&consumer.holding);
+            let page = (!member.terms.is_paused).then(|| consumer.member.next());
+            member.update(&mut jobs.intake);
+            let Some((lane, page)) = page.flatten() else {
+                break;
+            };
+            let now_ms = now_ms();
+            for copy in page {
+                let (number, way) = (copy.sequence, Way::of(&copy, exact));
+                let copy = Assigned::new(&member.consumer, lane, copy);
+                // Below feature level 5, a job moves without an offer. It then keeps its place in the lane until there is capacity.
+                if copy.copy.message.is_none()
+                    && (jobs.intake.has_credit || consumer.member.may_refuse())
+                {
+                    jobs.unseen.push_back(copy);
+                } else {
+                    jobs.intake
+                        .handle_job(key_of(&copy), Job { number, way, copy }, now_ms);
+                }
+            }
+        }
+        if !had_unseen && !jobs.unseen.is_empty() {
+            let session = Arc::downgrade(session);
+            self.spawn(|router| catch_up(router, session));
+        }
+        self.take_jobs(session, output);
+    }
+
+    /// Sends the jobs that fit, and tells the lanes what has changed. Call it whenever the client may have more capacity.
+    #[inline]
+    pub fn take_jobs(&self, session: &Arc<Session>, output: &mut Output) {
+        if let Some(mut jobs) = output.detach_jobs().filter(|_| !session.is_ended()) {
+            if output.version().is_some() {
+                self.send_jobs(session, &mut jobs, output);
+                self.report(session, &mut jobs);
+            }
+            output.attach_jobs(jobs);
+        }
+    }
+
+    fn send_jobs(&self, session: &Session, jobs: &mut Jobs, output: &mut Output) {
+        let (leased, rules, now) = (self.cluster().lease().held(), self.acl().rules(), now_ms());
+        // The client's own messages come first.
+        let is_behind = session
+            .stored()
+            .is_some_and(|stored| stored.has_unread(output));
+        let mut is_flushed = false;
+        loop {
+            let mut window = jobs.window(session, output);
+            window.free *= usize::from(!is_behind);
+            jobs.has_worked |= window.jobs < std::mem::replace(&mut jobs.open, window.jobs);
+            if let Some((key, Job { copy, .. })) = jobs.intake.poll_job(window, now) {
+                let is_ordered = copy
+                    .copy
+                    .message
+                    .as_ref()
+                    .is_some_and(|one| one.is_ordered() || one.retain_index() != 0);
+                if copy.send(session, rules.as_deref(), output) {
+                    jobs.intake.handle_accepted(key, is_ordered, now);
+                }
+                // A full buffer is no lack of capacity, unless the socket is full too.
+                is_flushed = output.capacity() == 0;
+                if is_flushed {
+                    output.flush(now_ms(), leased);
+                }
+            } else if std::mem::replace(&mut is_flushed, true) {
+                return;
+            } else {
+                output.flush(now_ms(), leased);
+            }
+        }
+    }
+
+    fn report(&self, session: &Arc<Session>, jobs: &mut Jobs) {
+        self.has_credit(jobs);
+        let now = now_ms();
+        while let Some(((member, group), report)) = jobs.intake.poll_report(now) {
+            let Some(at) = jobs.place_of(member) else {
+                continue;
+            };
+            let consumer = &jobs.members[at].consumer;
+            let confirm = report.is_awaited.then(|| {
+                let consumer = Arc::downgrade(consumer);
+                Box::new(move |index, is_member| {
+                    if let Some(consumer) = consumer.upgrade() {
+                        consumer.handle_committed(group, report, index, is_member);
+                    }
+                }) as _
+            });
+            consumer.member.report(group, report, confirm);
+        }
+        jobs.members
+            .iter()
+            .for_each(|one| one.consumer.member.flush());
+        self.keep_ticking(session, jobs);
+    }
+
+    /// The feature level may rise while a client is connected. The first report then gives a lane its credit.
+    fn has_credit(&self, jobs: &mut Jobs) -> bool {
+        let intake = &mut jobs.intake;
+        intake.has_credit =
+            intake.has_credit || self.cluster().feature_level() >= FeatureLevel::TAKEN_JOBS;
+        intake.has_credit
+    }
+}
+
+impl ShareConsumer {
+    fn handle_committed(&self, group: GroupId, report: Report, index: u64, is_member: bool) {
+        let Some(session) = self.session.upgrade() else {
+            return;
+        };
+        let mut output = session.output().lock();
+        let Some(jobs) = output.jobs() else { return };
+        jobs.intake
+            .handle_committed((address(self), group), report, is_member, now_ms());
+        if report.gives_back {
+            self.member.handle_given_back(group, index);
+        }
+        self.router.read_jobs(&session, self, &mut output);
+    }
+}
+
+impl Jobs {
+    fn place_of(&self, member: usize) -> Option<usize> {
+        self.members
+            .iter()
+            .position(|one| address(&one.consumer) == member)
+    }
+
+    fn window(&self, session: &Session, output: &Output) -> Window {
+        let (mut free, mut jobs) = (output.capacity(), output.secondary_inflight());
+        if let Some(stored) = session.stored().filter(|_| self.has_moves) {
+            let held = output.held_stored();
+            free = free.min((stored.session().window() as usize).saturating_sub(held));
+            jobs += held;
+        }
+        Window { free, jobs }
+    }
+}
+
+impl Member {
+    /// Tells the intake of new lanes and terms.
+    pub fn update(&mut self, intake: &mut Intake<LaneKey, Assigned>) {
+        let now = (self.consumer.member.lane_count(), self.terms);
+        if std::mem::replace(&mut self.known, now) != now {
+            for (at, group) in self.consumer.member.lanes().enumerate() {
+                let terms = LaneTerms {
+                    is_home: at == 0,
+                    ..self.terms
+                };
+                intake.handle_lane((address(&self.consumer), group), terms, self.credit);
+            }
+        }
+    }
+}
+
+/// Waits until the session shows the moved jobs. It is in another group than the queue, so its replica may lag.
+async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
+    while let Some(session) = session.upgrade().filter(|one| !one.is_ended()) {
+        let count = session.output().lock().jobs().map(|jobs| jobs.unseen.len());
+        let Some((stored, count)) = session.stored().zip(count) else {
+            return;
+        };
+        if stored.catch_up_now().await.is_err() {
+            drop(session);
+            tokio::time::sleep(RETRY_AFTER).await;
+            continue;
+        }
+        let mut output = session.output().lock();
+        let Some(jobs) = output.jobs() else { return };
+        for job in jobs.unseen.drain(..count.min(jobs.unseen.len())) {
+            jobs.intake.handle_arrived(key_of(&job), now_ms());
+            job.settle(Fate::Handed);
+        }
+        let is_done = jobs.unseen.is_empty();
+        drop(output);
+        router.feed(&session);
+        if is_done {
+            return;
+        }
+    }
+}
+
+fn key_of(job: &Assigned) -> LaneKey {
+    (address(&job.consumer), job.lane.group)
+}
+
+/// It is unique while a [`Member`] or a job holds the consumer.
+fn address(consumer: &ShareConsumer) -> usize {
+    std::ptr::from_ref(consumer).addr()
+}

@@ -1,0 +1,111 @@
+//! Members whose nodes take jobs and grant credit.
+
+use super::*;
+
+fn taking(client: &str, qos: u32, credit: u32) -> JoinShare {
+    JoinShare {
+        credit: Some(credit),
+        counts_open: true,
+        restricted: true,
+        ..terms(client, 1, qos, 9)
+    }
+}
+
+fn report(
+    bench: &mut Bench,
+    client: &str,
+    taken_end: u64,
+    credit: u32,
+    gives_back: Option<u32>,
+) -> bool {
+    let is_member = bench.report(
+        client,
+        1,
+        vec![],
+        Some(IntakeReport {
+            taken_end,
+            credit,
+            gives_back,
+        }),
+    );
+    bench.check_snapshot();
+    is_member
+}
+
+#[test]
+fn credit_counts_the_untaken_jobs_and_a_second_join_keeps_it() {
+    let mut bench = Bench::with(&[taking("d", 1, 2)]);
+    bench.publish(1, &["1", "2", "3", "4"]);
+    bench.settle("d", 1, 0, 1, Fate::Handed);
+    bench.join(&taking("d", 1, 2));
+    assert_eq!(bench.held("d", 1), ["2"]);
+    report(&mut bench, "d", 1, 2, None);
+    assert_eq!(bench.held("d", 1), ["2", "3"]);
+}
+
+#[test]
+fn untaken_jobs_go_back_in_order_but_a_move_stays() {
+    let mut bench = Bench::with(&[taking("d", 2, 3)]);
+    bench.publish(2, &["1", "2", "3", "4"]);
+    bench.settle("d", 1, 0, 1, Fate::Accepted);
+    report(&mut bench, "d", 1, 0, Some(7));
+    bench.join(&taking("l", 2, 9));
+    assert_eq!(bench.held("l", 1), ["2", "3", "4"]);
+    assert_eq!(bench.moving().len(), 1);
+}
+
+#[test]
+fn a_dead_member_costs_only_the_qos_2_jobs_that_it_has_taken() {
+    let mut bench = Bench::with(&[taking("d", 2, 0), taking("l", 2, 3)]);
+    bench.publish(2, &["1", "2", "3"]);
+    assert!(report(&mut bench, "l", 1, 2, None));
+    bench.leave("l", 1, None);
+    assert!(!report(&mut bench, "l", 2, 1, None), "a late take fails");
+    report(&mut bench, "d", 0, 9, None);
+    assert_eq!(bench.held("d", 1), ["2", "3"]);
+}
+
+#[test]
+fn a_queue_without_members_waits_until_its_leader_ends_it() {
+    for is_joined in [true, false] {
+        let mut bench = Bench::with(&[taking("d", 1, 0)]);
+        bench.publish(1, &["1"]);
+        let leave = LeaveShare {
+            keeps_queue: true,
+            ..absent_of("d", 1).ends()
+        };
+        assert!(
+            bench
+                .change(|shares, apply| shares.leave(&leave, apply))
+                .is_none()
+        );
+        if is_joined {
+            bench.join(&taking("l", 1, 9));
+        }
+        let end = LeaveShare {
+            unused: true,
+            ..absent_of("", 0).ends()
+        };
+        bench.change(|shares, apply| shares.leave(&end, apply));
+        assert_eq!(bench.counts.queued(), u64::from(is_joined));
+    }
+}
+
+#[test]
+fn only_a_member_without_credit_divides_its_window_among_the_lanes() {
+    let window = |qos, window, credit| {
+        Terms::in_lane(
+            &JoinShare {
+                credit,
+                ids: 1_024,
+                ..terms("d", 1, qos, window)
+            },
+            8,
+        )
+        .window
+    };
+    let all =
+        |credit| [(1, 15), (1, 32), (2, 32), (1, 256)].map(|(qos, size)| window(qos, size, credit));
+    assert_eq!(all(None), [1, 32, 4, 64]);
+    assert_eq!(all(Some(1)), [15, 32, 32, 64]);
+}

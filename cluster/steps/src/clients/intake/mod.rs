@@ -1,0 +1,220 @@
+//! The jobs that the lanes of shared queues have assigned to one connection, and that its node has not *taken* yet.
+//! **A job is a worker's only when it can be sent at once.**
+//!
+//! 1. The node takes jobs only into the connection's *capacity*, in the order of their arrival.
+//! 2. If a job has waited for a tick, all untaken jobs of its lane go back, and the lane's *credit* becomes 0.
+//! 3. A take uses one credit. Each place that becomes free gives one to the lane with the least. A tick that finds unused capacity
+//!    raises all lanes to it.
+//! 4. At QoS 2, a take is committed before the job is sent. Until then it *reserves* its place.
+
+mod lane;
+mod limit;
+#[cfg(test)]
+mod tests;
+
+use lane::Lane;
+pub use lane::{Job, LaneTerms, Report, Way};
+use limit::JobLimit;
+
+/// How long a job waits at a busy connection.
+pub const TICK_MS: u64 = 25;
+/// A connection that takes nothing for this long hangs. So does a lane that confirms nothing.
+const HANG_MS: u64 = 5_000;
+
+/// The state of a connection's output.
+#[derive(Debug, Clone, Copy)]
+pub struct Window {
+    /// How many more messages it can send at once.
+    pub free: usize,
+    /// The jobs that the client has not completed.
+    pub jobs: usize,
+}
+
+/// The untaken jobs of all shared subscriptions of a connection. `K` names a lane, and `C` is the copy of a job.
+///
+/// It does no IO. `handle_*` takes an input. After each, call [`Intake::poll_job`] and then [`Intake::poll_report`] until they
+/// return `None`.
+#[derive(Debug)]
+pub struct Intake<K, C> {
+    lanes: Vec<Lane<K, C>>,
+    /// The lanes understand reports. Below that feature level, their windows alone limit the jobs, and none goes back.
+    pub has_credit: bool,
+    limit: JobLimit,
+    arrivals: u64,
+    /// The lane at which the search for the least credit begins.
+    turn: usize,
+    /// The capacity without the reservations, and with them, at the last look.
+    free: usize,
+    capacity: usize,
+    /// The least capacity since the last tick.
+    capacity_min: usize,
+    /// The jobs of the client at the last look.
+    jobs: usize,
+    taken_ms: u64,
+}
+
+impl<K, C> Default for Intake<K, C> {
+    fn default() -> Self {
+        Intake {
+            lanes: Vec::new(),
+            has_credit: false,
+            limit: JobLimit::default(),
+            arrivals: 0,
+            turn: 0,
+            free: 0,
+            capacity: 0,
+            capacity_min: 0,
+            jobs: 0,
+            taken_ms: 0,
+        }
+    }
+}
+
+impl<K: Copy + PartialEq, C> Intake<K, C> {
+    /// Adds a lane with the credit of its join, or changes its terms.
+    pub fn handle_lane(&mut self, key: K, terms: LaneTerms, credit: u32) {
+        match self.lane(key) {
+            Some(lane) => lane.terms = terms,
+            None => self.lanes.push(Lane::new(key, terms, credit)),
+        }
+        self.limit
+            .set_lanes(self.lanes.iter().map(|lane| lane.terms));
+    }
+
+    /// Forgets lanes with their jobs and reservations. The leave of their member returns those.
+    pub fn handle_leave(&mut self, has_left: impl Fn(K) -> bool) {
+        self.lanes.retain(|lane| !has_left(lane.key));
+        self.limit
+            .set_lanes(self.lanes.iter().map(|lane| lane.terms));
+    }
+
+    pub fn handle_job(&mut self, key: K, job: Job<C>, now_ms: u64) {
+        self.arrivals += 1;
+        let arrival = self.arrivals;
+        if let Some(lane) = self.lane(key) {
+            lane.handle_job(job, arrival, now_ms);
+        }
+    }
+
+    /// A job from [`Intake::poll_job`] moves into the session. It reserves its place until [`Intake::handle_arrived`].
+    pub fn handle_accepted(&mut self, key: K, is_ordered: bool, now_ms: u64) {
+        if let Some(lane) = self.lane(key) {
+            lane.handle_accepted(is_ordered, now_ms);
+        }
+    }
+
+    /// The session shows the oldest job that moves from this lane.
+    pub fn handle_arrived(&mut self, key: K, now_ms: u64) {
+        if let Some(lane) = self.lane(key) {
+            lane.handle_arrived(now_ms);
+        }
+    }
+
+    /// The lane has committed a report. If the member had left before, its reserved jobs must not be sent.
+    pub fn handle_committed(&mut self, key: K, report: Report, is_member: bool, now_ms: u64) {
+        if let Some(lane) = self.lane(key) {
+            lane.handle_committed(report, is_member, now_ms);
+        }
+    }
+
+    pub fn needs_tick(&self) -> bool {
+        let lacks_credit = |lane: &Lane<K, C>| lane.would_rise_to(self.capacity.max(1));
+        self.lanes
+            .iter()
+            .any(|lane| lane.waiting() > 0 || lane.terms.is_paused || lacks_credit(lane))
+    }
+
+    pub fn handle_tick(&mut self, now_ms: u64) {
+        // A busy connection has a few free places while its next jobs are on their way.
+        let unused = if self.capacity >= self.jobs {
+            self.capacity
+        } else {
+            self.capacity_min
+        };
+        self.capacity_min = self.capacity;
+        self.lanes.iter_mut().for_each(|lane| lane.raise_to(unused));
+        if now_ms >= self.taken_ms + HANG_MS {
+            self.limit.handle_silence(self.jobs);
+        }
+    }
+
+    /// Returns the next job to send, or to accept for a move.
+    pub fn poll_job(&mut self, window: Window, now_ms: u64) -> Option<(K, Job<C>)> {
+        if let Some(found) = self
+            .lanes
+            .iter_mut()
+            .find_map(|lane| Some((lane.key, lane.poll_confirmed()?)))
+        {
+            return Some(found);
+        }
+        self.look(window, now_ms);
+        while self.capacity > 0 {
+            let ready = self
+                .lanes
+                .iter_mut()
+                .filter_map(|lane| Some((lane.next_arrival(now_ms)?, lane)));
+            let (_, lane) = ready.min_by_key(|(arrival, _)| *arrival)?;
+            (self.capacity, self.taken_ms) = (self.capacity - 1, now_ms);
+            self.capacity_min = self.capacity_min.min(self.capacity);
+            self.limit.handle_take(now_ms);
+            let job = lane.take()?;
+            if !self.has_credit || !lane.must_commit(&job) {
+                return Some((lane.key, job));
+            }
+            lane.reserve(job, now_ms);
+        }
+        None
+    }
+
+    /// Returns what a lane must be told. After a give-back, read that lane only from the index of its commit on.
+    pub fn poll_report(&mut self, now_ms: u64) -> Option<(K, Report)> {
+        self.has_credit.then_some(())?;
+        let waiting: usize = self.lanes.iter().map(Lane::waiting).sum();
+        let idle_ms = now_ms.saturating_sub(self.taken_ms);
+        let is_stuck = self.free == 0 && idle_ms >= TICK_MS;
+        self.lanes.iter_mut().find_map(|lane| {
+            let is_due = match lane.waited_ms(now_ms) {
+                None => lane.terms.is_paused && lane.credit() > 0 && idle_ms >= HANG_MS,
+                // A job that has moved counts twice for a moment.
+                Some(_) if waiting <= self.free => false,
+                Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
+                Some(waited_ms) => waited_ms >= TICK_MS || is_stuck,
+            };
+            if is_due {
+                lane.give_back();
+            }
+            Some((lane.key, lane.poll_report()?))
+        })
+    }
+
+    /// Updates the capacity, and gives credit for the places that have become free.
+    fn look(&mut self, window: Window, now_ms: u64) {
+        let reserved = self.lanes.iter().map(|lane| lane.reserved(now_ms)).sum();
+        self.free = window
+            .free
+            .min(self.limit.at(now_ms).saturating_sub(window.jobs));
+        let capacity = self.free.saturating_sub(reserved);
+        let freed = capacity.saturating_sub(self.capacity);
+        (self.capacity, self.jobs) = (capacity, window.jobs + reserved);
+        self.capacity_min = self.capacity_min.min(capacity);
+        if let [only] = &mut self.lanes[..] {
+            // Nothing competes for the capacity, so no job has to go back.
+            return only.raise_to(capacity);
+        }
+        let count = self.lanes.len();
+        for _ in 0..freed {
+            let in_turn = (0..count).map(|step| (self.turn + step) % count);
+            let lacking = in_turn.filter(|at| self.lanes[*at].would_rise_to(usize::MAX));
+            let Some(at) = lacking.min_by_key(|at| self.lanes[*at].credit()) else {
+                return;
+            };
+            let lane = &mut self.lanes[at];
+            lane.raise_to(lane.credit() as usize + 1);
+            self.turn = at + 1;
+        }
+    }
+
+    fn lane(&mut self, key: K) -> Option<&mut Lane<K, C>> {
+        self.lanes.iter_mut().find(|lane| lane.key == key)
+    }
+}

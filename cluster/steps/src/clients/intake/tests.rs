@@ -1,0 +1,173 @@
+//! Step-by-step tests of an intake.
+
+use super::*;
+
+/// A client with a window, and two lanes of one subscription.
+struct Bench {
+    intake: Intake<u8, ()>,
+    size: usize,
+    open: usize,
+    now_ms: u64,
+}
+
+impl Bench {
+    fn new(size: usize, terms: LaneTerms) -> Bench {
+        let mut intake = Intake {
+            has_credit: true,
+            ..Intake::default()
+        };
+        for lane in 0..2 {
+            let terms = LaneTerms {
+                window: size.min(256) as u32,
+                is_home: lane == 0,
+                ..terms
+            };
+            intake.handle_lane(lane, terms, terms.credit_for(size));
+        }
+        Bench {
+            intake,
+            size,
+            open: 0,
+            now_ms: 10_000,
+        }
+    }
+
+    fn assign(&mut self, lane: u8, way: Way, numbers: std::ops::Range<u64>) {
+        for number in numbers {
+            self.intake.handle_job(
+                lane,
+                Job {
+                    number,
+                    way,
+                    copy: (),
+                },
+                self.now_ms,
+            );
+        }
+    }
+
+    /// The jobs that go out. All moves are ordered ones.
+    fn sent(&mut self) -> Vec<(u8, u64)> {
+        Vec::from_iter(std::iter::from_fn(|| {
+            let window = Window {
+                free: self.size.saturating_sub(self.open),
+                jobs: self.open,
+            };
+            let (lane, job) = self.intake.poll_job(window, self.now_ms)?;
+            match job.way {
+                Way::Moved => self.intake.handle_accepted(lane, true, self.now_ms),
+                _ => self.open += 1,
+            }
+            Some((lane, job.number))
+        }))
+    }
+
+    /// The lane, the credit and the give-back of each report. The lanes commit them.
+    fn reports(&mut self) -> Vec<(u8, u32, bool)> {
+        Vec::from_iter(std::iter::from_fn(|| {
+            let (lane, report) = self.intake.poll_report(self.now_ms)?;
+            self.intake
+                .handle_committed(lane, report, true, self.now_ms);
+            Some((lane, report.credit, report.gives_back))
+        }))
+    }
+
+    fn tick_after(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.intake.handle_tick(self.now_ms);
+    }
+}
+
+#[test]
+fn jobs_go_back_after_a_tick_and_credit_returns_with_the_capacity() {
+    let mut bench = Bench::new(2, LaneTerms::default());
+    bench.assign(1, Way::Direct, 0..1);
+    bench.assign(0, Way::Direct, 0..2);
+    assert_eq!(
+        (bench.sent(), bench.reports()),
+        (vec![(1, 0), (0, 0)], vec![])
+    );
+    bench.tick_after(TICK_MS);
+    assert_eq!(bench.reports(), [(0, 0, true)]);
+    bench.assign(1, Way::Direct, 1..2);
+    assert_eq!(bench.reports(), [(1, 0, true)], "at once");
+    bench.open = 0;
+    assert_eq!(
+        (bench.sent(), bench.reports()),
+        (vec![], vec![(0, 1, false), (1, 1, false)])
+    );
+    bench.tick_after(TICK_MS);
+    assert_eq!(bench.reports(), [(0, 2, false), (1, 2, false)]);
+    assert!(!bench.intake.needs_tick());
+}
+
+#[test]
+fn a_job_that_nobody_else_would_get_goes_back_only_if_the_client_hangs() {
+    for (is_bound, is_alone) in [(true, false), (false, true)] {
+        let mut bench = Bench::new(
+            1,
+            LaneTerms {
+                is_bound,
+                is_alone,
+                ..LaneTerms::default()
+            },
+        );
+        (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..1));
+        bench.sent();
+        bench.tick_after(HANG_MS - 1);
+        assert_eq!(bench.reports(), []);
+        bench.tick_after(1);
+        assert_eq!(bench.reports(), [(1, 0, true)]);
+    }
+}
+
+#[test]
+fn qos_2_is_sent_after_its_commit_unless_the_member_has_left() {
+    for (is_member, sent) in [(true, vec![(0, 0), (0, 1)]), (false, vec![])] {
+        let mut bench = Bench::new(2, LaneTerms::default());
+        bench.assign(0, Way::Committed, 0..1);
+        bench.assign(0, Way::Direct, 1..2);
+        assert_eq!(bench.sent(), []);
+        let (lane, report) = bench.intake.poll_report(bench.now_ms).unwrap();
+        bench
+            .intake
+            .handle_committed(lane, report, is_member, bench.now_ms);
+        assert_eq!(bench.sent(), sent);
+    }
+}
+
+#[test]
+fn a_lower_qos_waits_for_an_ordered_move_of_its_lane() {
+    let mut bench = Bench::new(9, LaneTerms::default());
+    bench.assign(0, Way::Moved, 0..1);
+    (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 1..2));
+    assert_eq!(bench.sent(), [(0, 0), (1, 1)]);
+    bench.intake.handle_arrived(0, bench.now_ms);
+    assert_eq!(bench.sent(), [(0, 1)]);
+}
+
+#[test]
+fn a_silent_lane_frees_its_reservations_for_the_others() {
+    let mut bench = Bench::new(1, LaneTerms::default());
+    (0..2).for_each(|lane| bench.assign(lane, Way::Moved, 0..2));
+    assert_eq!(bench.sent(), [(0, 0)]);
+    bench.tick_after(HANG_MS);
+    assert_eq!(bench.sent(), [(1, 0)]);
+}
+
+#[test]
+fn repeats_need_no_capacity() {
+    let mut bench = Bench::new(1, LaneTerms::default());
+    bench.assign(0, Way::Direct, 0..1);
+    bench.assign(1, Way::Repeated, 0..2);
+    assert_eq!(bench.sent(), [(1, 0), (1, 1)]);
+}
+
+#[test]
+fn all_lanes_share_one_window_unless_the_client_waits_for_a_larger_batch() {
+    let mut bench = Bench::new(1_024, LaneTerms::default());
+    (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..256));
+    assert_eq!(bench.sent().len(), 256);
+    bench.tick_after(HANG_MS);
+    assert_eq!(bench.sent().len(), 256);
+}

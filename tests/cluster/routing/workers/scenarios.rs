@@ -1,0 +1,147 @@
+//! Fixed plans for the combinations that are hardest to get right.
+
+use flotte_tests::{Version, block_on, until};
+
+use super::plan::{Kind, Plan, Speed};
+use super::run::{LIMIT, Run};
+
+const PLAN: Plan = Plan {
+    nodes: 1,
+    lanes: 8,
+    strategy: "round-robin",
+    session_limit: 100_000,
+    filters: 1,
+    qos: 1,
+    workers: 0,
+    has_faults: false,
+};
+const USUAL: Kind = Kind {
+    version: Version::V5,
+    is_durable: true,
+    receive_maximum: None,
+    keep_alive_s: 60,
+};
+
+async fn await_open(run: &Run, count: usize) {
+    let is_full = async || (run.workers[0].record().open.len() >= count).then_some(());
+    until(LIMIT, "the first worker is full", is_full).await;
+}
+
+#[test]
+fn workers_that_come_later_share_the_backlog() {
+    block_on(async {
+        let mut run = Run::start(Plan { nodes: 4, ..PLAN }, None).await;
+        run.publish(250).await;
+        run.add(USUAL, Speed::Slow(2_000), 0).await;
+        await_open(&run, 200).await;
+        run.add(USUAL, Speed::Fast, 1).await;
+        run.await_all_sent().await;
+        assert!(run.workers[0].record().got.len() < 350);
+        run.finish().await;
+    });
+}
+
+#[test]
+fn one_job_in_each_lane_reaches_each_idle_worker() {
+    block_on(async {
+        let mut run = Run::start(PLAN, None).await;
+        for _ in 0..8 {
+            run.add(USUAL, Speed::Hung, 0).await;
+        }
+        run.publish(1).await;
+        run.await_all_sent().await;
+        assert_eq!(
+            Vec::from_iter(run.workers.iter().map(|one| one.record().got.len())),
+            [1; 8]
+        );
+    });
+}
+
+#[test]
+fn a_session_gets_no_more_qos_2_jobs_than_its_pace_and_its_limit_allow() {
+    for (lanes, session_limit, keep_alive_s, speed) in [
+        (0, 100_000, 10, Speed::Slow(200)),
+        (0, 100, 60, Speed::Hung),
+        (8, 100, 0, Speed::Hung),
+    ] {
+        block_on(async {
+            let mut run = Run::start(
+                Plan {
+                    lanes,
+                    session_limit,
+                    qos: 2,
+                    ..PLAN
+                },
+                None,
+            )
+            .await;
+            run.publish(125).await;
+            run.add(
+                Kind {
+                    keep_alive_s,
+                    ..USUAL
+                },
+                speed,
+                0,
+            )
+            .await;
+            await_open(&run, 50).await;
+            run.add(USUAL, Speed::Fast, 0).await;
+            run.await_all_sent().await;
+            assert!(run.workers[0].record().acknowledged.len() < 150);
+            run.finish().await;
+        });
+    }
+}
+
+#[test]
+fn a_dead_node_costs_no_qos_2_job_that_its_worker_had_no_room_for() {
+    block_on(async {
+        let mut run = Run::start(
+            Plan {
+                nodes: 3,
+                qos: 2,
+                has_faults: true,
+                ..PLAN
+            },
+            None,
+        )
+        .await;
+        run.add(
+            Kind {
+                is_durable: false,
+                receive_maximum: Some(1),
+                ..USUAL
+            },
+            Speed::Hung,
+            1,
+        )
+        .await;
+        run.publish(8).await;
+        await_open(&run, 1).await;
+        run.cluster.nodes[1].kill9();
+        run.restart(1).await;
+        assert_eq!(run.excused, 0);
+        run.finish().await;
+    });
+}
+
+#[test]
+fn hash_client_keeps_all_topics_of_a_publisher_at_one_worker() {
+    block_on(async {
+        let mut run = Run::start(
+            Plan {
+                strategy: "hash-client",
+                ..PLAN
+            },
+            None,
+        )
+        .await;
+        for _ in 0..3 {
+            run.add(USUAL, Speed::Fast, 0).await;
+        }
+        run.publish(20).await;
+        run.finish().await;
+        assert!(run.workers.iter().all(|one| one.record().got.len() < 160));
+    });
+}
