@@ -24,6 +24,8 @@ pub enum Error {
         "the remote broker keeps refusing or ignoring messages, so they wait; check its quotas and rules"
     )]
     Stalled,
+    #[error("the disk was full, so the remote broker must send its messages again")]
+    Skipped,
     #[error("this node has no lease")]
     NoLease,
     /// The error concerns the bridge's session in this cluster.

@@ -177,9 +177,10 @@ impl<'a> Relay<'a> {
         remote.lane.handle_time(now);
         // The local session keeps to its window, so its lane needs no limit in bytes.
         let reads_local = !remote.connection.is_congested() && !self.repeats.is_busy();
-        let reads_remote = !local.connection.is_congested() && !remote.lane.is_full();
+        let reads_remote = !local.connection.is_congested()
+            && (!remote.lane.is_full() || remote.lane.is_over_quota());
         let mut has_moved = reads_remote && remote.connection.read(cx)?;
-        if !reads_remote {
+        if local.connection.is_congested() {
             self.keep_alive.excuse_silence();
         }
         self.forward(Way::In)?;
@@ -219,6 +220,9 @@ impl<'a> Relay<'a> {
         self.pass_on(Way::Out)?;
         if is_stuck && self.asking.has_queue {
             return Err(Error::Unacknowledged);
+        }
+        if self.remote.lane.needs_repeats() {
+            return Err(Error::Skipped);
         }
         self.report_refusals();
         self.ask_if_due()?;
@@ -312,9 +316,12 @@ impl<'a> Relay<'a> {
             let is_echo =
                 |message: &Publish| echoes.as_mut().is_some_and(|all| all.is_echo(message));
             match packet {
-                Packet::Publish(message) if way == Way::Out && message.dup && message.retain => {
+                Packet::Publish(message)
+                    if way == Way::Out && self.repeats.must_check(&message) =>
+                {
                     self.repeats.check(message)
                 }
+                Packet::Publish(message) if way == Way::In && this.lane.skips(&message) => {}
                 Packet::Publish(message) => this.lane.handle_publish(message, is_echo),
                 Packet::PubRel(release) => this.lane.handle_release(release.packet_id),
                 Packet::PubAck(ack) => other.lane.handle_ack(ack.packet_id, ack.reason),

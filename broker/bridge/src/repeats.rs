@@ -13,7 +13,9 @@ use tokio::time::timeout;
 /// Checks one message of the local session at a time. The later ones must wait.
 pub struct Repeats<'a> {
     cluster: &'a Cluster,
-    check: Option<BoxFuture<'a, Publish>>,
+    check: Option<BoxFuture<'a, (Publish, bool)>>,
+    /// A group did not answer. Further checks could hold up the bridge for as long, each.
+    has_timed_out: bool,
 }
 
 impl<'a> Repeats<'a> {
@@ -21,11 +23,16 @@ impl<'a> Repeats<'a> {
         Repeats {
             cluster,
             check: None,
+            has_timed_out: false,
         }
     }
 
     pub fn is_busy(&self) -> bool {
         self.check.is_some()
+    }
+
+    pub fn must_check(&self, message: &Publish) -> bool {
+        message.dup && message.retain && !self.has_timed_out
     }
 
     /// The flag stays if the group of the topic is silent: the message is more likely the newest.
@@ -34,7 +41,7 @@ impl<'a> Repeats<'a> {
         self.check = Some(Box::pin(async move {
             let answer = timeout(cluster.barrier_max(), is_retained(cluster, &message)).await;
             message.retain = answer != Ok(Some(false));
-            message
+            (message, answer.is_err())
         }));
     }
 
@@ -43,8 +50,8 @@ impl<'a> Repeats<'a> {
         let Some(check) = &mut self.check else {
             return Poll::Pending;
         };
-        let message = ready!(check.poll_unpin(cx));
-        self.check = None;
+        let (message, has_timed_out) = ready!(check.poll_unpin(cx));
+        (self.check, self.has_timed_out) = (None, has_timed_out);
         Poll::Ready(message)
     }
 }

@@ -123,6 +123,7 @@ pub struct Lane {
     quota: Quota,
     now: Instant,
     is_stopping: bool,
+    has_skipped: bool,
     pub suspects: Suspects,
     probe: Probe,
     /// QoS 0 messages wait for the pace, and for the end of a probe: the target might close the connection for one of them.
@@ -152,6 +153,7 @@ impl Lane {
             quota: Quota::new(refusals),
             now,
             is_stopping: false,
+            has_skipped: false,
             suspects: Suspects::default(),
             probe: Probe::Off,
             held: VecDeque::new(),
@@ -163,6 +165,18 @@ impl Lane {
 
     pub fn is_full(&self) -> bool {
         self.waiting.bytes() >= WAITING_BYTES_MAX
+    }
+
+    /// Whether to leave a message unacknowledged at the source, because too many wait for a full disk. The source must still be
+    /// read: its acknowledgements may be what frees the disk.
+    pub fn skips(&mut self, message: &Publish) -> bool {
+        self.has_skipped |= self.is_full() && self.is_over_quota();
+        self.has_skipped && message.packet_id.is_some()
+    }
+
+    /// Whether the skipped messages are next. Only a new connection gets them.
+    pub fn needs_repeats(&self) -> bool {
+        self.has_skipped && self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
     /// How many messages the target has got and not finished.

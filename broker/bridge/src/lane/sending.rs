@@ -146,6 +146,19 @@ impl Lane {
             return;
         };
         self.handle_other_traffic();
+        if message.retain {
+            // It would have lost its flag to a newer message. So these are older.
+            let sent = self
+                .in_flight
+                .values()
+                .filter_map(|sent| Some(&sent.unanswered.as_ref()?.1));
+            let older = self
+                .waiting
+                .iter()
+                .chain(sent)
+                .filter(|one| one.message.topic == message.topic);
+            self.suspects.outdated.extend(older.map(|one| one.id));
+        }
         self.was_held_last = true;
         self.outputs.crossed += 1;
         self.outputs.to_target.push(message.into());

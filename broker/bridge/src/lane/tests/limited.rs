@@ -345,3 +345,29 @@ fn a_window_of_one_keeps_the_order_without_a_known_rate() {
         assert!(got.sent > 1_000 && got.taken.into_iter().eq(1..=1_000));
     }
 }
+
+#[test]
+fn a_refused_message_does_not_replace_a_newer_one_of_qos_0() {
+    let mut lane = lane(Limits::NONE);
+    lane.take(message("local/a", 1, 1));
+    lane.take(message("local/a", 0, 0));
+    lane.handle_ack(id(1), QUOTA);
+    lane.handle_time(lane.now + pace::PERIOD);
+    assert!(matches!(&sent(&mut lane).1[2], Packet::Publish(again) if !again.retain));
+}
+
+#[test]
+fn messages_beyond_the_buffer_stay_at_the_source_while_the_disk_is_full() {
+    let mut lane = lane(Limits::NONE);
+    lane.quota = Quota::new(Refusals::Final);
+    lane.take(Publish {
+        payload: vec![0; WAITING_BYTES_MAX].into(),
+        ..message("local/a", 1, 1)
+    });
+    lane.handle_ack(id(1), flotte_core::state::SEND_LATER);
+    assert!(lane.skips(&message("local/a", 1, 2)) && !lane.needs_repeats());
+    lane.handle_time(lane.now + pace::PERIOD);
+    lane.handle_ack(id(1), OK);
+    assert!(lane.skips(&message("local/a", 1, 3)) && lane.needs_repeats());
+    assert_eq!(lane.outputs.dropped, []);
+}
