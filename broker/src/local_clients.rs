@@ -191,6 +191,7 @@ fn outgoing_from(publish: Forward) -> Option<Outgoing> {
             properties,
             qos: qos_from(publish.qos)?,
             retain: publish.retain,
+            is_ordered: publish.ordered,
             publisher: ClientId::try_from(publish.publisher).ok()?,
             expires_at_ms: expires_in_ms.map(|left| now_ms().saturating_add(left)),
         },

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use flotte_auth::acl::{OwnRules, Subject};
 use flotte_cluster::handle::{AllEnqueued, OutboxEntry, Wanted};
+use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{MessageAuthor, OutboxKey, Retain, RetainResult};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
@@ -39,6 +40,7 @@ pub async fn publish(
         warn!("cannot decode a will");
         return Some(done());
     };
+    message.content.is_ordered = is_ordered(&shared, message.qos as u32);
     if let Some(author) = author {
         let (qos, retain) = (message.qos, message.retain);
         let subject = subject_of(author, message.publisher.clone());
@@ -65,6 +67,12 @@ pub async fn publish(
         }
     }
     route(shared, message, ended_index, ended_ms, wanted).await
+}
+
+/// Tells whether a will of this QoS, and the publishes on its topic, are [ordered](Message::is_ordered). A will of QoS 0 takes the
+/// direct way, so nothing overtakes it.
+pub(crate) fn is_ordered(shared: &Shared, will_qos: u32) -> bool {
+    will_qos > 0 && shared.cluster().feature_level() >= FeatureLevel::ORDERED_MESSAGES
 }
 
 fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
@@ -175,6 +183,7 @@ fn outgoing(entry: OutboxEntry, key: OutboxKey) -> Option<Outgoing> {
             properties,
             qos: qos_from(stored.qos)?,
             retain: stored.retain,
+            is_ordered: false,
             publisher: ClientId::try_from(entry.client).ok()?,
             expires_at_ms,
         },

@@ -160,6 +160,7 @@ fn death(original: &Outgoing, topic: TopicName, bd_seq: Option<u64>) -> Outgoing
         retain: true,
         publisher: original.publisher.clone(),
         expires_at_ms: None,
+        is_ordered: false,
     };
     Outgoing {
         origin: original.origin,

@@ -91,6 +91,9 @@ impl FeatureLevel {
     /// A queued message has a hash slot, and a flag that keeps it in order at any QoS.
     pub const ORDERED_MESSAGES: FeatureLevel = FeatureLevel(10);
 
+    /// A retained outbox message keeps its version when it is repeated.
+    pub const STABLE_VERSIONS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -1,7 +1,7 @@
 //! Deduplicates outbox messages by key. A message arrives again with the same key if the node that published it failed before
 //! recording the publication. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use flotte_proto::{OutboxKey, OutboxKeysRecord};
 
@@ -15,29 +15,48 @@ pub struct OutboxKeys {
 #[derive(Debug, Default)]
 struct Keys {
     floor: u64,
-    taken: BTreeSet<u64>,
+    /// Each key with the log index at which it came, or 0.
+    taken: BTreeMap<u64, u64>,
 }
 
 impl OutboxKeys {
     /// Records a key. Returns `false` if it is a duplicate.
     pub fn insert(&mut self, key: &OutboxKey) -> bool {
+        self.insert_at(key, 0)
+    }
+
+    /// Like `insert`, and keeps the log index of a new key.
+    pub fn insert_at(&mut self, key: &OutboxKey, index: u64) -> bool {
         let keys = self.groups.entry(key.group).or_default();
         keys.floor = keys.floor.max(key.floor);
         keys.taken = keys.taken.split_off(&keys.floor);
-        key.key >= keys.floor && keys.taken.insert(key.key)
+        let is_new = key.key >= keys.floor && !keys.taken.contains_key(&key.key);
+        keys.taken.extend(is_new.then_some((key.key, index)));
+        is_new
+    }
+
+    /// The index from [`OutboxKeys::insert_at`], while the key is not finished.
+    pub fn index_of(&self, key: &OutboxKey) -> Option<u64> {
+        let index = *self.groups.get(&key.group)?.taken.get(&key.key)?;
+        (index > 0).then_some(index)
     }
 
     /// Whether a key was already accepted.
     pub fn contains(&self, key: &OutboxKey) -> bool {
         let keys = self.groups.get(&key.group);
-        keys.is_some_and(|keys| key.key < keys.floor || keys.taken.contains(&key.key))
+        keys.is_some_and(|keys| key.key < keys.floor || keys.taken.contains_key(&key.key))
     }
 
     pub fn records(&self) -> impl Iterator<Item = OutboxKeysRecord> {
         self.groups.iter().map(|(group, keys)| OutboxKeysRecord {
             group: *group,
             floor: keys.floor,
-            taken: keys.taken.iter().copied().collect(),
+            taken: keys.taken.keys().copied().collect(),
+            indexes: if keys.taken.values().any(|index| *index > 0) {
+                keys.taken.values().copied().collect()
+            } else {
+                Vec::new()
+            },
         })
     }
 
@@ -45,17 +64,23 @@ impl OutboxKeys {
     pub fn merge(&mut self, group: u32, record: OutboxKeysRecord) {
         let keys = self.groups.entry(group).or_default();
         keys.floor = keys.floor.max(record.floor);
-        keys.taken.extend(record.taken);
+        keys.taken.extend(taken_of(record));
         keys.taken = keys.taken.split_off(&keys.floor);
     }
 
     pub fn restore(&mut self, record: OutboxKeysRecord) {
+        let group = record.group;
         let keys = Keys {
             floor: record.floor,
-            taken: record.taken.into_iter().collect(),
+            taken: taken_of(record).collect(),
         };
-        self.groups.insert(record.group, keys);
+        self.groups.insert(group, keys);
     }
+}
+
+fn taken_of(record: OutboxKeysRecord) -> impl Iterator<Item = (u64, u64)> {
+    let indexes = record.indexes.into_iter().chain(std::iter::repeat(0));
+    record.taken.into_iter().zip(indexes)
 }
 
 #[cfg(test)]

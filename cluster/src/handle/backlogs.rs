@@ -26,6 +26,8 @@ pub struct GroupCopies {
     pub copies: Counts,
     /// The sessions whose clients are offline.
     pub offline: u64,
+    /// Rises when more is known about the offline members of shared queues.
+    pub members_version: u64,
 }
 
 impl Cluster {
@@ -47,11 +49,15 @@ impl Cluster {
         let all = groups.into_values().map(|replica| {
             let is_led = replica.group.status().leader == Some(node.id) && node.lease.held();
             let state = replica.machine.read();
+            let ends = node.backlogs.member_ends.read();
             GroupCopies {
                 group: replica.machine.group(),
                 is_led,
                 copies: *state.sessions().counts(),
                 offline: state.sessions().sums().away,
+                members_version: ends
+                    .get(&replica.machine.group())
+                    .map_or(0, |ends| ends.version),
             }
         });
         all.collect()
@@ -86,11 +92,15 @@ impl Cluster {
         while let Some(from) = next {
             let state = machine.read();
             let mut shares = state.sessions().shares().backlogs(&from);
-            shares
-                .by_ref()
-                .take(BATCH)
-                .filter(is_used)
-                .for_each(&mut *visit);
+            let ends = self.node.backlogs.member_ends.read();
+            for one in shares.by_ref().take(BATCH).filter(is_used) {
+                let ends = ends
+                    .get(&group)
+                    .filter(|_| !one.is_connected && one.messages > 0);
+                let expiry =
+                    ends.and_then(|ends| ends.of_share(state.sessions().shares(), one.name));
+                visit(Backlog { expiry, ..one });
+            }
             next = shares
                 .next()
                 .map(|one| String::from_utf8_lossy(one.name).into_owned());

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::link::Lane;
 use flotte_cluster_steps::refused::Refused;
-use flotte_mqtt::QoS;
 use flotte_proto::{Enqueue, EnqueueReply};
 use tokio::time::timeout;
 
@@ -17,6 +16,14 @@ use crate::runtime::{Message, led};
 
 /// How long a flush waits for the local replica, which may lag.
 const APPLIED_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long a publisher waits for a full session group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    Unlimited,
+    /// After that, the QoS 0 messages for the group are dropped.
+    WhileAnswering,
+}
 
 impl Cluster {
     /// Puts a message into the queues of all matching sessions of a group. Messages of one publisher keep their order. Calls
@@ -58,10 +65,9 @@ impl Cluster {
     }
 
     /// Resolves when a lane to a session group takes messages of this QoS again.
-    pub async fn group_capacity(&self, group: GroupId, lane: Lane, qos: QoS) {
+    pub async fn group_capacity(&self, group: GroupId, lane: Lane, patience: Patience) {
         let Some(life) = self.node.life() else { return };
-        // Without device topics, QoS 0 goes to a group only if the operator wants it queued. It then waits like any message.
-        if qos == QoS::AtMostOnce && !self.device_topics().is_empty() {
+        if patience == Patience::WhileAnswering {
             life.enqueuing.capacity_for_qos0(group, lane).await;
         } else {
             life.enqueuing.capacity(group, lane).await;

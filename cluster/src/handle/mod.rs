@@ -29,6 +29,7 @@ pub use arrivals::Survey;
 pub use backlogs::{BacklogRoom, GroupCopies};
 pub use clients::Opened;
 pub use devices::{AddPatternError, MetaLoad, RetainedBounds};
+pub use enqueuing::Patience;
 pub use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
@@ -37,8 +38,8 @@ pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy,
-    ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
+    Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher,
+    QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

@@ -12,6 +12,7 @@ use flotte_proto::{QueueLimits, QueueRule};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+use super::clients::member_ends::MemberEnds;
 use super::node::Node;
 use crate::config::BacklogConfig;
 
@@ -24,6 +25,8 @@ pub struct Backlogs {
     rules: watch::Sender<(u64, Vec<QueueRule>)>,
     /// The last version that all groups have applied.
     pub spread: watch::Sender<u64>,
+    /// For the groups that this node leads. Lock it after the state of a replica.
+    pub member_ends: RwLock<BTreeMap<GroupId, MemberEnds>>,
 }
 
 struct Current {
@@ -55,6 +58,7 @@ impl Backlogs {
                 replicas: BTreeMap::new(),
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
+            member_ends: RwLock::default(),
             spread: watch::Sender::new(0),
         }
     }

@@ -1075,6 +1075,9 @@ pub struct RetainReply {
     /// From a session group: what it holds afterwards.
     #[prost(message, optional, tag = "60")]
     pub usage: ::core::option::Option<RetainedUsage>,
+    /// Since level 10, for a repeat of an outbox message: the log index of its first command.
+    #[prost(uint64, optional, tag = "2")]
+    pub first_index: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `RetainReply`.
 pub mod retain_reply {
@@ -1481,6 +1484,9 @@ pub struct OutboxKeysRecord {
     pub floor: u64,
     #[prost(uint64, repeated, tag = "3")]
     pub taken: ::prost::alloc::vec::Vec<u64>,
+    /// Since level 10, for retained messages: the log index at which each key of `taken` came first, or 0.
+    #[prost(uint64, repeated, tag = "4")]
+    pub indexes: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaHead {
@@ -4340,6 +4346,19 @@ pub struct SessionsResponse {
     pub has_backlog: bool,
     #[prost(message, optional, tag = "60")]
     pub retained: ::core::option::Option<RetainedAnswer>,
+    /// The sessions in `SubscribersAsked.all` that are offline and will expire.
+    #[prost(message, repeated, tag = "61")]
+    pub ends: ::prost::alloc::vec::Vec<SessionEnd>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionEnd {
+    /// The position in the request.
+    #[prost(uint32, tag = "1")]
+    pub place: u32,
+    #[prost(uint64, tag = "2")]
+    pub offline_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub left_ms: u64,
 }
 /// A message queued for a client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -13,4 +13,5 @@ mod share_members;
 mod share_reassignment;
 pub mod shared;
 mod stalled_members;
+mod topic_state;
 mod workers;

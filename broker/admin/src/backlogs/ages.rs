@@ -13,14 +13,17 @@ pub(crate) struct Ages {
     pub(super) first: Option<Expiring>,
     /// The sessions for which a warning is due: their number, and the one with the most messages.
     pub(super) warned: Option<(u64, Expiring)>,
+    /// The shared queue with the most messages for which a warning is due.
+    pub(super) warned_share: Option<Expiring>,
     /// When the first warning is due.
     warn_ms: Option<u64>,
 }
 
-/// An offline session with messages.
+/// An offline session with messages, or a shared queue whose members are all offline.
 #[derive(Debug, Clone)]
 pub(super) struct Expiring {
     pub(super) name: String,
+    pub(super) is_shared: bool,
     pub(super) messages: u64,
     pub(super) due_ms: u64,
 }
@@ -31,6 +34,7 @@ impl Ages {
         let Some(expiry) = queue.expiry else { return };
         let expiring = || Expiring {
             name: String::from_utf8_lossy(queue.name).into_owned(),
+            is_shared: queue.is_shared,
             messages: queue.messages,
             due_ms: expiry.due_ms,
         };
@@ -45,7 +49,11 @@ impl Ages {
         let halfway_ms = expiry.since_ms.midpoint(expiry.due_ms);
         let warn_ms = halfway_ms.max(expiry.due_ms.saturating_sub(WARN_S * 1_000));
         self.warn_ms = Some(self.warn_ms.map_or(warn_ms, |other| other.min(warn_ms)));
-        if warn_ms <= now_ms {
+        if warn_ms <= now_ms && queue.is_shared {
+            self.warned_share
+                .take_if(|other| other.messages < queue.messages);
+            self.warned_share.get_or_insert_with(expiring);
+        } else if warn_ms <= now_ms {
             let (count, largest) = self.warned.get_or_insert_with(|| (0, expiring()));
             *count += 1;
             if queue.messages > largest.messages {
@@ -61,9 +69,10 @@ impl Ages {
 
     /// When the first session ends, if a warning is due for any.
     pub(crate) fn warned_due_ms(&self) -> Option<u64> {
-        self.warned
+        let is_warned = self.warned.is_some() || self.warned_share.is_some();
+        self.first
             .as_ref()
-            .and(self.first.as_ref())
+            .filter(|_| is_warned)
             .map(|first| first.due_ms)
     }
 }

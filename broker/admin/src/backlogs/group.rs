@@ -323,6 +323,7 @@ mod tests {
             is_led,
             copies: Counts::default(),
             offline: 0,
+            members_version: 0,
         };
         for (second, queue) in (0..).zip(looks) {
             let now = start + Duration::from_secs(second);

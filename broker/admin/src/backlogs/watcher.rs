@@ -23,7 +23,8 @@ const URGENT_MAX: usize = 400;
 const NAMED_MAX: usize = 3;
 const OTHERS: &str =
     "further queues are full, and drop messages: `flotte ctl top --sort drops` lists them";
-const OTHER_ENDS: &str = "further sessions have expired, and their queued messages are lost";
+const OTHER_ENDS: &str =
+    "further sessions have expired or shared queues have ended, and their queued messages are lost";
 
 #[derive(Default)]
 pub(super) struct Watcher {
@@ -121,9 +122,8 @@ impl Watcher {
                 .add(String::new(), || sentence.clone(), 0);
             problems.push(sentence);
         }
-        if let Some(sentence) = self.expiry_warning(cluster) {
-            self.room_warnings
-                .add("expiry".into(), || sentence.clone(), 0);
+        for (key, sentence) in self.expiry_warnings(cluster) {
+            self.room_warnings.add(key, || sentence.clone(), 0);
             problems.push(sentence);
         }
         let first_limit = self.first_limit(cluster, &urgent, pressure.as_ref());
@@ -225,7 +225,17 @@ impl Watcher {
         })
     }
 
-    fn expiry_warning(&self, cluster: &Cluster) -> Option<String> {
+    /// Each sentence with its key in the log's limits.
+    fn expiry_warnings(&self, cluster: &Cluster) -> BTreeMap<String, String> {
+        let shares = self.expiring(cluster, |ages| ages.warned_share.as_ref());
+        let shares = shares.map(|(_, one)| (one.name.clone(), words::share_expires(&one.name)));
+        let sessions = self
+            .session_warning(cluster)
+            .map(|sentence| ("expiry".into(), sentence));
+        shares.take(NAMED_MAX).chain(sessions).collect()
+    }
+
+    fn session_warning(&self, cluster: &Cluster) -> Option<String> {
         let warned = self.expiring(cluster, |ages| ages.warned.as_ref().map(|(_, one)| one));
         let (left_s, largest) = warned.max_by_key(|(_, one)| one.messages)?;
         let counts = self
@@ -265,12 +275,15 @@ impl Watcher {
         let first = self.expiring(cluster, |ages| {
             ages.first
                 .as_ref()
-                .filter(|_| is_growing || ages.warned.is_some())
+                .filter(|_| is_growing || ages.warned_due_ms().is_some())
         });
         let of_session = first.map(|(left_s, one)| {
             (
                 left_s,
-                format!("the session expiry of {}", words::owner(&one.name, false)),
+                format!(
+                    "the session expiry of {}",
+                    words::owner(&one.name, one.is_shared)
+                ),
             )
         });
         let (in_s, limit) = of_session
@@ -284,8 +297,9 @@ impl Watcher {
     fn note_ends(&mut self, cluster: &Cluster, copies: GroupCopies) {
         let ended = cluster.take_ended_backlogs(copies.group);
         for one in ended.into_iter().filter(|_| copies.is_led) {
-            counter!("flotte_backlog_expired_total").increment(one.messages);
-            let sentence = || words::has_ended(&one.name, one.is_shared);
+            counter!("flotte_backlog_expired_total")
+                .increment(one.messages * u64::from(one.has_expired));
+            let sentence = || words::has_ended(&one);
             if !self.ends.add(one.name.clone(), sentence, one.messages) {
                 self.other_drops
                     .add("ended".into(), || OTHER_ENDS.into(), one.messages);

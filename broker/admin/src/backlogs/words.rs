@@ -1,6 +1,7 @@
 //! The sentences about queues that fill up or overflow. The log and the list of problems use the same ones.
 
 use flotte_api::backlogs::BacklogLimit;
+use flotte_cluster::handle::EndedBacklog;
 use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_text::visible::cut;
 
@@ -69,9 +70,22 @@ pub(super) fn expires(client: &str, messages: u64, left_s: u64, others: u64) -> 
     )
 }
 
-pub(super) fn has_ended(name: &str, is_shared: bool) -> String {
-    let owner = owner(name, is_shared);
-    match is_shared {
+/// The sentence is the same for all lanes of a queue, so that the queue is named once.
+pub(super) fn share_expires(name: &str) -> String {
+    format!(
+        "the {} ends within {} with its queued messages, because the session of its last member expires: start a member. \
+         `flotte ctl shares` shows the queue",
+        owner(name, true),
+        time(WARN_S)
+    )
+}
+
+pub(super) fn has_ended(one: &EndedBacklog) -> String {
+    let owner = owner(&one.name, one.is_shared);
+    match one.is_shared {
+        true if !one.has_expired => {
+            format!("the last member has left the {owner}, and its queued messages are deleted")
+        }
         true => format!(
             "the {owner} has ended with the session of its last member, and its queued messages are lost"
         ),

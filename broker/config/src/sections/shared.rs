@@ -29,7 +29,7 @@ section! {
     /// another member can take the message. Use the same value on all nodes.
     /// If any member has a durable session, QoS 1 and 2 messages wait in one cluster-wide queue until a member has room. Members
     /// then take turns, with these exceptions: "least-inflight" chooses the member with the fewest messages in flight,
-    /// "hash-client" and "hash-topic" both choose by topic, and "sticky" chooses the member that has been connected longest.
+    /// "hash-client" chooses by publisher, "hash-topic" by topic, and "sticky" the member that has been connected longest.
     /// A topic waits for its member, and other topics pass.
     /// Under every strategy, a member loses its place if it acknowledges nothing for ten seconds while messages wait for it. With
     /// a cluster-wide queue, a member with a full window also loses it when that queue is half full and another member is idle.

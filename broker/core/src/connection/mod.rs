@@ -108,6 +108,7 @@ pub struct Connection {
     rare: Option<Box<Rare>>,
     /// The keep-alive timeout; 0 disables it.
     keep_alive_ms: u32,
+    will_topic: will::OrderedTopic,
     version: Version,
     max_qos: QoS,
     /// The socket was full at the last write.
@@ -403,9 +404,10 @@ impl Connection {
     /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.
     fn finish_wake_up(&mut self, step: Result<(), End>) -> Result<(), End> {
         self.send_acks();
-        if step.is_err() {
-            // A connection that ends takes no more jobs.
-            self.session.output().lock().detach_jobs();
+        if step.is_err()
+            && let Some(jobs) = self.session.output().lock().jobs()
+        {
+            jobs.is_closed = true;
         }
         let router = &self.worker.shared.router;
         router.feed(&self.session);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster::handle::Progress;
+use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::link::Lane;
 use flotte_cluster::wire::{Enqueue, EnqueueReply};
@@ -61,6 +61,16 @@ impl Matched {
 }
 
 impl Router {
+    /// How long a publisher waits for a full session group. QoS 0 waits like any message only if the operator wants it queued.
+    pub fn patience(&self, qos: QoS) -> Patience {
+        let is_wanted = self.queue.qos0 && self.cluster().device_topics().is_empty();
+        if qos > QoS::AtMostOnce || is_wanted {
+            Patience::Unlimited
+        } else {
+            Patience::WhileAnswering
+        }
+    }
+
     /// Returns `completion` if the acknowledgement must wait for the session groups, and `None` otherwise.
     pub(super) fn awaits_groups<'a>(
         &self,
@@ -83,7 +93,7 @@ impl Router {
         matched: &Matched,
         completion: Option<&Arc<Completion>>,
     ) -> Option<(GroupId, Lane)> {
-        let is_reliable = message.qos > QoS::AtMostOnce;
+        let is_reliable = message.route_qos() > QoS::AtMostOnce;
         let skipped = matched
             .owner
             .filter(|_| message.skips_owner)

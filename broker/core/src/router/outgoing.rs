@@ -118,7 +118,7 @@ impl Outgoing {
                 .map(|at| at.saturating_sub(now_ms).max(1)),
             retain_index: self.retain_index,
             slot: 0,
-            ordered: false,
+            ordered: self.is_ordered,
             trace: context_of(self).map(Box::new),
         }
     }

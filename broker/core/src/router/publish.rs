@@ -89,7 +89,7 @@ impl Router {
         }
         self.deliver_once(message, &matched.targets);
         // These nodes have only durable subscribers, which get QoS 1 and 2 from their session groups.
-        let qos0_nodes = match message.qos {
+        let qos0_nodes = match message.route_qos() {
             QoS::AtMostOnce => &matched.qos0_nodes[..],
             _ => &[],
         };
@@ -109,7 +109,7 @@ impl Router {
             outcome.full = Some(Full::Group(group, lane));
         }
         for share in &matched.shares {
-            if let Some(group) = share.queue_group(message.qos) {
+            if let Some(group) = share.queue_group(message.route_qos()) {
                 if let Some(lane) = self.enqueue_shared(message, share, group, for_groups) {
                     outcome.full = Some(Full::Group(group, lane));
                 }
@@ -178,7 +178,8 @@ impl Router {
         let is_fan_out = is_plain && targets.len() > 1;
         for target in targets {
             let qos = message.qos.min(target.qos);
-            if (qos > QoS::AtMostOnce || stores_qos0) && target.session.stored().is_some() {
+            let is_queued = message.route_qos().min(target.qos) > QoS::AtMostOnce;
+            if (is_queued || stores_qos0) && target.session.stored().is_some() {
                 // A durable session gets this message from its session group.
                 continue;
             }
@@ -270,10 +271,13 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Tells whether a message can use prebuilt frames. It must have no expiry, and must be small because frames are copied.
-    /// Frames have no spans, so it must not be traced.
+    /// Frames have no spans, so it must not be traced. They pass the queue, so it must not be ordered.
     pub(super) fn suit(message: &Outgoing) -> bool {
         let is_traced = message.properties.attachment().is_some();
-        !is_traced && message.expires_at_ms.is_none() && message.payload.len() < TAIL_BYTES
+        !is_traced
+            && !message.is_ordered
+            && message.expires_at_ms.is_none()
+            && message.payload.len() < TAIL_BYTES
     }
 
     pub(super) fn of(&mut self, message: &Outgoing, version: Version, retain: bool) -> &[u8] {

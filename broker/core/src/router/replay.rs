@@ -370,5 +370,6 @@ fn message_of(retained: RetainedMessage, expires_at_ms: Option<u64>) -> Option<M
         retain: true,
         publisher: ClientId::try_from(retained.publisher).ok()?,
         expires_at_ms,
+        is_ordered: false,
     })
 }

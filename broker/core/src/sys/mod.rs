@@ -137,5 +137,6 @@ fn message(topic: TopicName, payload: Bytes) -> Message {
         retain: true,
         publisher: ClientId::default(),
         expires_at_ms: None,
+        is_ordered: false,
     }
 }

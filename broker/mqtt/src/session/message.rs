@@ -26,12 +26,23 @@ pub struct Message {
     /// The publisher's QoS. Each delivery has its own QoS.
     pub qos: QoS,
     pub retain: bool,
+    /// A will of QoS 1 or 2, or a publish on the topic of such a will. These keep their order, whatever their QoS is.
+    pub is_ordered: bool,
     pub publisher: ClientId,
     /// The expiry time, on the clock of `now_ms`.
     pub expires_at_ms: Option<u64>,
 }
 
 impl Message {
+    /// The QoS that selects the way through the cluster. An ordered message of QoS 0 takes the way of QoS 1.
+    #[inline]
+    pub fn route_qos(&self) -> QoS {
+        match self.qos {
+            QoS::AtMostOnce if self.is_ordered => QoS::AtLeastOnce,
+            qos => qos,
+        }
+    }
+
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms.is_some_and(|at| at <= now_ms)
     }
@@ -95,6 +106,7 @@ impl Delivery {
             properties: Properties::new(),
             qos: QoS::AtMostOnce,
             retain: false,
+            is_ordered: false,
             publisher: ClientId::default(),
             expires_at_ms: None,
         };
@@ -198,6 +210,7 @@ mod tests {
             retain: false,
             publisher: "p".try_into().unwrap(),
             expires_at_ms: None,
+            is_ordered: false,
         };
         assert!(message.held_bytes() >= COUNT * size_of::<Property>());
     }

@@ -3,6 +3,7 @@
 mod backlogs;
 pub mod duties;
 mod lane_leader;
+pub mod member_ends;
 pub mod outbox;
 pub mod queries;
 pub mod quotas;

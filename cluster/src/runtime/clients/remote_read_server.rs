@@ -234,11 +234,16 @@ fn copies(replica: &Replica, asked: &CopiesAsked) -> io::Result<SessionsResponse
 }
 
 fn former_subscribers(replica: &Replica, asked: &SubscribersAsked) -> SessionsResponse {
+    let end_of = |(place, one): (u32, &Subscriber)| {
+        super::member_ends::end_of(&replica.machine, &one.client, place)
+    };
+    let ends = (0..).zip(&asked.all).filter_map(end_of).collect();
     let state = replica.machine.read();
     let is_former =
         |one: &Subscriber| state.subscribes(&one.client, one.epoch, &one.filter) == Some(false);
     let former = (0..).zip(&asked.all).filter(|(_, one)| is_former(one));
     SessionsResponse {
+        ends,
         former: former.map(|(place, _)| place).collect(),
         ..SessionsResponse::default()
     }

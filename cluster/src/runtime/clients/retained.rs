@@ -59,11 +59,11 @@ fn outcome(node: &Arc<Node>, memory: u64, reply: Proposed) -> BoxFuture<'static,
     Box::pin(async move {
         let (index, reply) = reply.await?;
         node.meta_applied(index).await;
-        let result = result(reply)?;
-        if result == retain_reply::Result::Quota {
+        let reply = decoded(reply)?;
+        if reply.result() == retain_reply::Result::Quota {
             log_refusal(&node, memory);
         }
-        Ok((index, result))
+        Ok((reply.first_index.unwrap_or(index), reply.result()))
     })
 }
 
@@ -87,7 +87,7 @@ pub fn propose_in_parts(
                 return refuse(&node, &life, retain).await;
             }
             let (_, reply) = life.proposers.meta(Command::RetainPart(part)).await?;
-            if result(reply)? != retain_reply::Result::Stored {
+            if decoded(reply)?.result() != retain_reply::Result::Stored {
                 log_refusal(&node, memory);
                 return refuse(&node, &life, retain).await;
             }
@@ -176,7 +176,6 @@ pub fn log_refusal(node: &Node, memory: u64) {
     }
 }
 
-fn result(reply: Bytes) -> Result<retain_reply::Result, Refused> {
-    let reply = RetainReply::decode(reply).map_err(|_| Refused::NotServing)?;
-    Ok(reply.result())
+fn decoded(reply: Bytes) -> Result<RetainReply, Refused> {
+    RetainReply::decode(reply).map_err(|_| Refused::NotServing)
 }

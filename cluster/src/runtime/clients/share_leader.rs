@@ -17,14 +17,15 @@ use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, ShareDuties};
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
-    EnqueueReply, GroupWants, LeaveShare, Moved, MovedCopy, Subscriber, SubscribersAsked,
-    meta_command,
+    EnqueueReply, GroupWants, LeaveShare, Moved, MovedCopy, SessionEnd, Subscriber,
+    SubscribersAsked, meta_command,
 };
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::member_ends::end_of;
 use super::session_leader::GroupLeader;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::enqueuer::Message;
@@ -130,6 +131,13 @@ impl GroupLeader {
             let state = self.replica.machine.read();
             in_flight.duties.poll_absent(state.sessions().shares())
         };
+        self.node
+            .backlogs
+            .member_ends
+            .write()
+            .entry(self.group)
+            .or_default()
+            .keep(&absent);
         let mut remote: BTreeMap<GroupId, Vec<Absent>> = BTreeMap::new();
         for one in absent {
             let group = self.life.group_of(&one.client);
@@ -138,6 +146,8 @@ impl GroupLeader {
                     let has_ended = shares::has_ended(&one, &machine.read());
                     if has_ended {
                         end_member(&self.node, &self.life, self.group, one);
+                    } else if let Some(end) = end_of(&machine, &one.client, 0) {
+                        note_end(&self.node, self.group, &one, end);
                     }
                 }
                 None => remote.entry(group).or_default().push(one),
@@ -226,6 +236,16 @@ impl GroupLeader {
     }
 }
 
+fn note_end(node: &Node, group: GroupId, member: &Absent, end: SessionEnd) {
+    if let Some(now_ms) = node
+        .machine_of(group)
+        .map(|machine| machine.time().now_ms())
+    {
+        let mut all = node.backlogs.member_ends.write();
+        all.entry(group).or_default().insert(member, end, now_ms);
+    }
+}
+
 fn end_member(node: &Node, life: &Incarnation, group: GroupId, member: Absent) {
     let leave = LeaveShare {
         keeps_queue: is_awaited(node, &member.share),
@@ -260,8 +280,13 @@ async fn end_former_remotely(
             let answer = node.remote.ask_replica(their_group, 0, ask);
             let answer = life.tasks.end.run_until_cancelled(answer).await;
             // If there is no answer, a later check asks about these members again.
-            let former = answer.flatten().map_or(Vec::new(), |answer| answer.former);
-            for place in former {
+            let answer = answer.flatten().unwrap_or_default();
+            for end in answer.ends {
+                if let Some(one) = members.get(end.place as usize) {
+                    note_end(&node, group, one, end);
+                }
+            }
+            for place in answer.former {
                 if let Some(one) = members.get(place as usize) {
                     end_member(&node, &life, group, one.clone());
                 }

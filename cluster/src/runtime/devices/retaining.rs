@@ -207,7 +207,7 @@ impl Retaining {
             } else {
                 reply.result()
             };
-            Ok((device_version(index), result))
+            Ok((device_version(reply.first_index.unwrap_or(index)), result))
         })
     }
 }

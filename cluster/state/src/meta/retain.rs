@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::{
     Origin, Retain, RetainBegin, RetainPart, RetainReply, RetainedMessage, retain_reply,
@@ -85,13 +86,17 @@ impl MetaState {
             return Ok(reply(retain_reply::Result::Overtaken));
         }
         message.held_will = retain.ended_index > 0;
-        let repeated = retain
-            .outbox_key
-            .take()
-            .is_some_and(|key| !self.outbox_keys.insert(&key));
-        Ok(reply(if repeated {
-            retain_reply::Result::Stored
-        } else if assembled {
+        let index = self.index * u64::from(self.level >= FeatureLevel::STABLE_VERSIONS);
+        if let Some(key) = retain.outbox_key.take()
+            && !self.outbox_keys.insert_at(&key, index)
+        {
+            let stored = RetainReply {
+                first_index: self.outbox_keys.index_of(&key),
+                ..RetainReply::default()
+            };
+            return Ok(stored.encode_to_vec().into());
+        }
+        Ok(reply(if assembled {
             self.store_retained(&topic, message, &retain)
         } else {
             self.refuse_retained(&topic, &retain)
@@ -145,6 +150,9 @@ impl MetaState {
 }
 
 fn reply(result: retain_reply::Result) -> Bytes {
-    let (result, usage) = (result.into(), None);
-    RetainReply { result, usage }.encode_to_vec().into()
+    let reply = RetainReply {
+        result: result.into(),
+        ..RetainReply::default()
+    };
+    reply.encode_to_vec().into()
 }

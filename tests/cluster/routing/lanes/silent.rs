@@ -1,9 +1,11 @@
 //! Lanes while some groups do not answer. Each group has one replica.
 
 use flotte_tests::broker::START_LIMIT;
+use flotte_tests::disconnect;
 use flotte_tests::run::until_blocking;
 
 use super::*;
+use crate::common::publish_numbers;
 use crate::failures::lost_group::{GROUPS, group_of, homes, id_in};
 
 /// Returns a cluster, the groups of its leader, and a subscription whose home is the first of them.
@@ -83,5 +85,40 @@ fn a_message_for_an_ended_lane_goes_to_a_live_member() {
             got.extend(Some(live.next().await).filter(|one| one.kind() == 3));
         }
         assert_eq!(BTreeSet::from_iter(numbers(&got)).len(), got.len());
+    });
+}
+
+#[test]
+fn a_queue_waits_for_a_live_member_whose_node_could_not_join_it() {
+    let (cluster, own, filter) = start(|launch| {
+        launch
+            .down_after(2 * RECOVERY)
+            .env("FLOTTE_SHARED__LANES", "other")
+    });
+    block_on(async {
+        let (node, admin) = (cluster.mqtt(0), cluster.nodes[0].admin());
+        let mut live = cluster.client(1, Version::V5).await;
+        live.subscribe(&filter, 1).await;
+        let mut publisher = come(node, &id_in(own[0])).await;
+        let mut brief = worker(node, &id_in(own[0]), 1).await;
+        cluster.nodes[1].pause();
+        brief.send(subscribe(1).to(&filter, 1)).await;
+        let routes = || admin::metric(admin, r#"flotte_routes{kind="group"}"#);
+        until(RECOVERY, "the queue", async || {
+            (routes()? > 0.0).then_some(())
+        })
+        .await;
+        publish_numbers(&mut publisher, topic_of(&filter), 0..20).await;
+        brief
+            .send(disconnect().props(props().u32(prop::SESSION_EXPIRY, 0)))
+            .await;
+        while brief.next_or_end().await.unwrap().is_some() {}
+        publish_numbers(&mut publisher, topic_of(&filter), 20..21).await;
+        cluster.nodes[1].resume();
+        live.patience = RECOVERY;
+        assert_eq!(
+            BTreeSet::from_iter(numbers(&take(&mut live, 21).await)).len(),
+            21
+        );
     });
 }

@@ -1,9 +1,10 @@
 //! Fixed plans for the combinations that are hardest to get right.
 
-use flotte_tests::{Version, block_on, until};
+use flotte_tests::{Version, block_on, fresh, publish, unsubscribe, until};
 
 use super::plan::{Kind, Plan, Speed};
 use super::run::{LIMIT, Run};
+use crate::common::{durable, on_shared, reconnect};
 
 const PLAN: Plan = Plan {
     nodes: 1,
@@ -143,5 +144,47 @@ fn hash_client_keeps_all_topics_of_a_publisher_at_one_worker() {
         run.publish(20).await;
         run.finish().await;
         assert!(run.workers.iter().all(|one| one.record().got.len() < 160));
+    });
+}
+
+#[test]
+fn least_inflight_counts_the_qos_2_jobs_in_a_session() {
+    block_on(async {
+        let mut run = Run::start(
+            Plan {
+                lanes: 0,
+                qos: 2,
+                strategy: "least-inflight",
+                ..PLAN
+            },
+            None,
+        )
+        .await;
+        for (rounds, open) in [(5, 40), (2, 16)] {
+            run.add(USUAL, Speed::Hung, 0).await;
+            run.publish(rounds).await;
+            run.await_all_sent().await;
+            assert_eq!(run.workers.last().unwrap().record().open.len(), open);
+        }
+    });
+}
+
+#[test]
+fn the_last_member_gets_the_qos_2_job_that_it_publishes_before_it_unsubscribes() {
+    on_shared(async |cluster| {
+        for node in [0, 1, 2] {
+            let topic = fresh("own");
+            let filter = format!("$share/g/{topic}");
+            let mut member = reconnect(
+                cluster.mqtt(node),
+                Version::V5,
+                durable(Version::V5, &topic),
+            )
+            .await;
+            member.subscribe(&filter, 2).await;
+            member.send(publish(&topic).qos2(1)).await;
+            member.send(unsubscribe(2).from(&filter)).await;
+            while !member.next().await.is_publish() {}
+        }
     });
 }

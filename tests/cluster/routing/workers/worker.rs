@@ -76,7 +76,10 @@ impl Worker {
         if let Some(count) = self.kind.receive_maximum {
             limits = limits.u16(prop::RECEIVE_MAXIMUM, count);
         }
-        let mut client = reconnect(address, self.kind.version, packet.props(limits)).await;
+        if self.kind.version.is_v5() {
+            packet = packet.props(limits);
+        }
+        let mut client = reconnect(address, self.kind.version, packet).await;
         client.patience = LIMIT;
         self.cut().await;
         self.has_returned = client.session_present();

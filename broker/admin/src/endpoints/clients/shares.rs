@@ -38,6 +38,16 @@ pub(crate) async fn shares(
     Json(page)
 }
 
+/// The queue of one shared subscription, with all its lanes.
+pub(crate) async fn queue_of(shared: &Shared, filter: &str) -> Option<Share> {
+    let mut window = Window::after(None, Some(1));
+    filter.clone_into(&mut window.from);
+    let mut page = paging::page(shared, None, window, |window| FindShares { window }).await;
+    page.items
+        .pop()
+        .filter(|share| share.durable && share.filter == filter)
+}
+
 /// Asks a node for what it knows about shared subscriptions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FindShares {

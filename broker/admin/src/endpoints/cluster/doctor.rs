@@ -2,6 +2,7 @@
 //! collects the facts, and the functions in `checks` judge them.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -75,7 +76,10 @@ pub(crate) async fn doctor(
         );
     }
     all.extend(absences::explain(&absent, &mut found, wall_ms()));
-    all.extend(found.into_iter().map(|(node, one)| one.at(&node)));
+    // The leader of each lane reports the same shared queue.
+    let mut backlogs = BTreeSet::new();
+    let found = found.into_iter().map(|(node, one)| one.at(&node));
+    all.extend(found.filter(|one| one.check != "backlogs" || backlogs.insert(one.finding.clone())));
     erased::sort_by_key(&mut all, |one| {
         (Reverse(one.verdict), one.node.clone(), one.check.clone())
     });

@@ -191,7 +191,11 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
     // Hold the caller back, as a client is not read while a destination is full.
     match outcome.full {
         Some(Full::Link(link, lane)) => cluster.link_capacity(link, lane).await,
-        Some(Full::Group(group, lane)) => cluster.group_capacity(group, lane, qos).await,
+        Some(Full::Group(group, lane)) => {
+            cluster
+                .group_capacity(group, lane, shared.router.patience(qos))
+                .await
+        }
         None => {}
     }
     match enqueued.await.map_err(|_| Failure::Interrupted)? {

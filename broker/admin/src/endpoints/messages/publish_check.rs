@@ -70,6 +70,7 @@ pub(crate) fn message(
         // No client has the empty id. So No Local excludes nobody, and no fence applies.
         publisher: ClientId::default(),
         expires_at_ms: asked.expiry_s.map(end),
+        is_ordered: false,
     };
     check_size(&content, asked.expiry_s, config)?;
     Ok(Outgoing {

@@ -4,6 +4,7 @@
 mod facts;
 mod history;
 mod near;
+mod shared_queue;
 mod steps;
 
 use axum::Json;
@@ -48,9 +49,13 @@ pub(crate) async fn why(State(context): State<Context>, Query(query): Query<WhyQ
     let user = stored.find_map(|stored| stored.user.as_deref());
     let history = ClientHistory::new(shared, &query.client, user, events.items);
     let members = shared.cluster().status().nodes;
-    let case = Case::new(&answers, &history, &members, &shared.config, &topic);
+    let mut case = Case::new(&answers, &history, &members, &shared.config, &topic);
     if case.is_unknown() {
         return unknown(&query.client, &members, &answers.missing);
+    }
+    for filter in case.shared_filters() {
+        case.queues
+            .extend(clients::shares::queue_of(shared, filter).await);
     }
     let steps = case.steps();
     Json(Why {

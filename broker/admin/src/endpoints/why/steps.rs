@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use flotte_api::clients::WaitsFor;
+use flotte_api::subscriptions::Share;
 use flotte_api::why::{Stage, Step, Verdict};
 use flotte_cluster::handle::NodeStatus;
 use flotte_config::Config;
@@ -24,6 +25,8 @@ pub(super) struct Case<'a> {
     /// The session on the client's node.
     held: Option<&'a LocalSession>,
     stored: Option<&'a StoredSession>,
+    /// The queues of the matching shared subscriptions.
+    pub(super) queues: Vec<Share>,
 }
 
 /// The findings of one stage.
@@ -50,6 +53,7 @@ impl<'a> Case<'a> {
             topic,
             held: held.max_by_key(|held| held.client.connected),
             stored: stored.max_by_key(drops),
+            queues: Vec::new(),
         }
     }
 
@@ -61,6 +65,14 @@ impl<'a> Case<'a> {
     /// Tells whether the client is known to have a matching subscription.
     pub(super) fn is_subscribed(&self) -> bool {
         self.qos().is_some()
+    }
+
+    pub(super) fn shared_filters(&self) -> Vec<&'a str> {
+        let matching = self.interest().into_iter().flat_map(|all| &all.matching);
+        matching
+            .filter(|one| one.is_shared)
+            .map(|one| &*one.filter)
+            .collect()
     }
 
     pub(super) fn steps(&self) -> Vec<Step> {
@@ -292,6 +304,9 @@ impl<'a> Case<'a> {
     }
 
     fn queue(&self, found: &mut Findings) {
+        found
+            .0
+            .extend(self.queues.iter().flat_map(super::shared_queue::findings));
         let stored = self.stored.and_then(|stored| stored.queue.as_ref());
         let (messages, bytes, limits) = match (stored, self.held) {
             // QoS 0 for a connected client waits only on its node.
@@ -329,6 +344,7 @@ impl<'a> Case<'a> {
         let oldest = stored.filter(|queue| queue.oldest_ms > 0);
         let oldest = oldest.map(|queue| format!(", the oldest since {}", rfc3339(queue.oldest_ms)));
         match messages {
+            0 if !self.queues.is_empty() => {}
             0 => found.ok("the queue is empty"),
             _ => found.ok(format!(
                 "queued messages: {messages}, with {bytes} bytes{}",

@@ -194,6 +194,7 @@ impl Connection {
         let expiry = publish.properties.message_expiry();
         Outgoing {
             content: Message {
+                is_ordered: self.will_topic.is(&topic),
                 topic,
                 properties: without_expiry(&publish),
                 payload: publish.payload,
@@ -299,7 +300,7 @@ impl Connection {
         let attempt = router.begin_attempt(&message, &matched);
         let mut span = Span::detach(&mut message.content);
         self.worker.count_routed(&message);
-        let storing = Unflushed::of(&matched, message.qos);
+        let storing = Unflushed::of(&matched, message.route_qos());
         if !storing.is_empty() {
             self.rare.get_or_insert_default().unflushed.add(storing);
         }
@@ -318,11 +319,14 @@ impl Connection {
         });
         let outcome = router.route(&message, &matched, completion.as_ref());
         if let Some(full) = outcome.full {
-            let (cluster, qos) = (self.worker.shared.cluster().clone(), message.qos);
+            let (cluster, patience) = (
+                self.worker.shared.cluster().clone(),
+                router.patience(message.qos),
+            );
             self.wait_for_capacity(Box::pin(async move {
                 match full {
                     Full::Link(link, lane) => cluster.link_capacity(link, lane).await,
-                    Full::Group(group, lane) => cluster.group_capacity(group, lane, qos).await,
+                    Full::Group(group, lane) => cluster.group_capacity(group, lane, patience).await,
                 }
             }));
         }

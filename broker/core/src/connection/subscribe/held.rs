@@ -17,6 +17,8 @@ pub(in crate::connection) enum Held {
     Subscribe(Subscribe),
     /// The earlier publishes are committed.
     Unsubscribe(Unsubscribe),
+    /// The client has the jobs that it has taken from these shared subscriptions.
+    JobsSent(Unsubscribe),
     /// The SUBSCRIBE has its turn.
     Permitted(Subscribe, Permit),
     /// The request that `Requests` keeps behind a flush may proceed.
@@ -63,12 +65,25 @@ impl Connection {
             Held::Subscribe(subscribe) => self.handle_subscribe(subscribe),
             Held::Unsubscribe(unsubscribe) => {
                 // A shared queue may have assigned the earlier messages to this member, and it ends with its last member.
+                let mut jobs = Vec::new();
                 for text in &unsubscribe.filters {
                     let router = &self.worker.shared.router;
-                    router.fetch_share(&self.session, &self.parse(text)?);
+                    jobs.extend(router.take_last_jobs(&self.session, &self.parse(text)?));
                 }
-                self.unsubscribe(&unsubscribe)
+                let is_ending = self
+                    .requests
+                    .as_ref()
+                    .is_some_and(|all| all.deferred.is_ending);
+                if jobs.is_empty() || is_ending {
+                    return self.unsubscribe(&unsubscribe);
+                }
+                let sent = futures::future::join_all(jobs).map(|_| Held::Flushed);
+                self.requests
+                    .get_or_insert_default()
+                    .hold_behind(sent, Held::JobsSent(unsubscribe));
+                Ok(())
             }
+            Held::JobsSent(unsubscribe) => self.unsubscribe(&unsubscribe),
             Held::Permitted(subscribe, turn) => self.subscribe(&subscribe, turn),
             Held::Flushed => {
                 let request = self

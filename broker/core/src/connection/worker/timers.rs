@@ -47,16 +47,17 @@ pub struct Deadline {
     key: usize,
 }
 
-/// The time on the worker's clock since which a condition has been true, if it is true.
+/// The time on the worker's clock since which a condition has been true, if it is true. It has 48 bits, to keep a connection small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::connection) struct Since(u64);
+pub(in crate::connection) struct Since([u16; 3]);
 
 impl Since {
     /// The condition is false.
-    pub(in crate::connection) const NEVER: Since = Since(u64::MAX);
+    pub(in crate::connection) const NEVER: Since = Since([u16::MAX; 3]);
 
     pub(in crate::connection) fn at(now_ms: u64) -> Since {
-        Since(now_ms.min(u64::MAX - 1))
+        let ms = now_ms.min((1 << 48) - 2);
+        Since([32, 16, 0].map(|shift| (ms >> shift) as u16))
     }
 
     /// Sets the time, unless it is already set.
@@ -71,7 +72,11 @@ impl Since {
     }
 
     pub(in crate::connection) fn ms(self) -> Option<u64> {
-        self.is_set().then_some(self.0)
+        let ms = self
+            .0
+            .iter()
+            .fold(0, |ms, part| ms << 16 | u64::from(*part));
+        self.is_set().then_some(ms)
     }
 }
 

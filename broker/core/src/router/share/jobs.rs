@@ -11,6 +11,7 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::Fate;
 use flotte_config::shared::Strategy;
 use flotte_mqtt::QoS;
+use tokio::sync::oneshot;
 
 use super::consumer::{Assigned, ShareConsumer};
 use crate::router::Router;
@@ -29,6 +30,10 @@ pub(crate) struct Jobs {
     pub(super) members: Vec<Member>,
     /// The jobs that have moved into the session. The replica that this node reads may not show them yet.
     unseen: VecDeque<Assigned>,
+    /// The moved jobs that the session shows. With `least-inflight`, they count in their lanes until the client has completed them.
+    seen: VecDeque<Assigned>,
+    /// The connection is ending, and takes nothing more.
+    pub(crate) is_closed: bool,
     /// The session is durable, and has had a shared subscription at QoS 2.
     has_moves: bool,
     pub(super) is_ticking: bool,
@@ -42,6 +47,8 @@ pub(crate) struct Jobs {
 pub(super) struct Member {
     pub consumer: Arc<ShareConsumer>,
     pub terms: LaneTerms,
+    /// An UNSUBSCRIBE waits until this is dropped.
+    leaving: Option<oneshot::Sender<()>>,
     /// The credit of its joins.
     credit: u32,
     /// The number of lanes and the terms that the intake knows.
@@ -66,6 +73,7 @@ impl Router {
         let terms = LaneTerms {
             window,
             is_bound,
+            is_exact: qos == QoS::ExactlyOnce,
             ..LaneTerms::default()
         };
         let mut jobs = output.detach_jobs().unwrap_or_default();
@@ -78,11 +86,28 @@ impl Router {
                 terms,
                 credit,
                 known: Default::default(),
+                leaving: None,
             });
             jobs.members.len() - 1
         });
         jobs.members[at].terms = terms;
         self.has_credit(jobs).then(|| jobs.members[at].credit)
+    }
+
+    /// Stops taking jobs for a member. The result closes when those that it has taken are sent, or their lane hangs.
+    pub(super) fn stop_taking(
+        &self,
+        session: &Arc<Session>,
+        consumer: &ShareConsumer,
+    ) -> Option<oneshot::Receiver<()>> {
+        let mut output = session.output().lock();
+        let jobs = output.jobs()?;
+        let (at, (leaving, sent)) = (jobs.place_of(address(consumer))?, oneshot::channel());
+        let member = &mut jobs.members[at];
+        (member.leaving, member.terms.is_leaving) = (Some(leaving), true);
+        member.update(&mut jobs.intake);
+        self.take_jobs(session, &mut output);
+        Some(sent)
     }
 
     /// Call before the member leaves.
@@ -141,7 +166,7 @@ impl Router {
     #[inline]
     pub fn take_jobs(&self, session: &Arc<Session>, output: &mut Output) {
         if let Some(mut jobs) = output.detach_jobs().filter(|_| !session.is_ended()) {
-            if output.version().is_some() {
+            if output.version().is_some() && !jobs.is_closed {
                 self.send_jobs(session, &mut jobs, output);
                 self.report(session, &mut jobs);
             }
@@ -155,6 +180,15 @@ impl Router {
         let is_behind = session
             .stored()
             .is_some_and(|stored| stored.has_unread(output));
+        let kept = match self.strategy {
+            Strategy::LeastInflight if is_behind => usize::MAX,
+            Strategy::LeastInflight => output.held_stored(),
+            _ => 0,
+        };
+        let completed = jobs.seen.len().saturating_sub(kept);
+        jobs.seen
+            .drain(..completed)
+            .for_each(|job| job.settle(Fate::Handed));
         let mut is_flushed = false;
         loop {
             let mut window = jobs.window(session, output);
@@ -183,8 +217,13 @@ impl Router {
     }
 
     fn report(&self, session: &Arc<Session>, jobs: &mut Jobs) {
-        self.has_credit(jobs);
         let now = now_ms();
+        if !self.has_credit(jobs) && self.cluster().feature_level() >= FeatureLevel::FLOWING_QUEUES
+        {
+            while let Some(job) = jobs.intake.poll_deferred(now) {
+                job.copy.settle(Fate::Deferred);
+            }
+        }
         while let Some(((member, group), report)) = jobs.intake.poll_report(now) {
             let Some(at) = jobs.place_of(member) else {
                 continue;
@@ -200,9 +239,17 @@ impl Router {
             });
             consumer.member.report(group, report, confirm);
         }
-        jobs.members
-            .iter()
-            .for_each(|one| one.consumer.member.flush());
+        for Member {
+            consumer, leaving, ..
+        } in &mut jobs.members
+        {
+            consumer.member.flush();
+            leaving.take_if(|_| {
+                !jobs
+                    .intake
+                    .has_reserved(|(member, _)| member == address(consumer), now)
+            });
+        }
         self.keep_ticking(session, jobs);
     }
 
@@ -281,7 +328,7 @@ async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
         let Some(jobs) = output.jobs() else { return };
         for job in jobs.unseen.drain(..count.min(jobs.unseen.len())) {
             jobs.intake.handle_arrived(key_of(&job), now_ms());
-            job.settle(Fate::Handed);
+            jobs.seen.push_back(job);
         }
         let is_done = jobs.unseen.is_empty();
         drop(output);

@@ -176,7 +176,7 @@ impl Pick {
         }
         let keeper = self.router.cluster().share_keeper(&self.share.filter);
         let queue = keeper.map(|keeper| keeper.queue_of(self.message.publisher.as_bytes()));
-        let takes = |(_, all): &(GroupId, bool)| *all || self.message.qos > QoS::AtMostOnce;
+        let takes = |(_, all): &(GroupId, bool)| *all || self.message.route_qos() > QoS::AtMostOnce;
         queue.filter(takes).map(|(group, _)| group)
     }
 }

@@ -13,6 +13,7 @@ use flotte_mqtt::{ClientId, QoS};
 use foldhash::quality::RandomState;
 use futures::future::BoxFuture;
 use hashbrown::HashMap;
+use tokio::sync::oneshot;
 
 use super::consumer::ShareConsumer;
 use crate::router::Router;
@@ -171,12 +172,16 @@ impl Router {
         Some(consumer)
     }
 
-    /// Reads the messages that the queue of a shared subscription has assigned to this member, without waiting for a notification.
-    pub fn fetch_share(&self, session: &Arc<Session>, filter: &SubscriptionFilter) {
-        if let Some(consumer) = self.known_consumer(session, filter) {
-            consumer.member.look_again();
-            consumer.fetch();
-        }
+    /// Takes the jobs that a member has been assigned and has room for, and no later ones. The result closes when they are sent.
+    pub fn take_last_jobs(
+        &self,
+        session: &Arc<Session>,
+        filter: &SubscriptionFilter,
+    ) -> Option<oneshot::Receiver<()>> {
+        let consumer = self.known_consumer(session, filter)?;
+        consumer.member.look_again();
+        consumer.fetch();
+        self.stop_taking(session, &consumer)
     }
 
     /// Stops reading the queue after UNSUBSCRIBE or the session's end. After UNSUBSCRIBE, the client completes sent messages.

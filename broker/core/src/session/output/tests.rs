@@ -72,6 +72,7 @@ impl Bench {
             retain: false,
             publisher: ClientId::try_from("p").unwrap(),
             expires_at_ms: None,
+            is_ordered: false,
         };
         let delivery = Delivery {
             message: Arc::new(message),

@@ -46,7 +46,9 @@ pub use window::WINDOW_MAX;
 ///   `dst` has space again.
 ///
 /// Order: QoS 1/2 and QoS 0 each have a FIFO queue, which preserves the order per topic and QoS [MQTT-4.6.0-6]. QoS 0 overtakes
-/// QoS 1/2 copies that wait for the window. Replies to PUBREC are written even if the buffer is full. To bound them, the caller
+/// QoS 1/2 copies that wait for the window, unless both are [ordered](super::Message::is_ordered).
+///
+/// Replies to PUBREC are written even if the buffer is full. To bound them, the caller
 /// must stop reading while its buffer is full.
 #[derive(Debug)]
 pub struct Outbound {
@@ -245,7 +247,8 @@ impl Outbound {
         dst: &mut BytesMut,
         tally: &mut Tally,
     ) -> Outcome {
-        let can_go = !self.queue.has_qos0() && self.has_capacity(dst);
+        let can_go =
+            !self.queue.has_qos0() && self.has_capacity(dst) && !self.queue.must_line_up(&delivery);
         match &mut self.link {
             Some(link) if can_go => return send_qos0(link, &delivery, now_ms, dst, tally),
             None if !self.config.queue_qos0_offline => {
@@ -270,6 +273,9 @@ impl Outbound {
     ) -> Outcome {
         if !self.make_room(&delivery, now_ms, tally) {
             return Outcome::Dropped(DropReason::QueueFull);
+        }
+        if delivery.message.is_ordered {
+            self.queue.line_up_qos0();
         }
         let range = self.range_of(&delivery);
         let mut waiting = self.queue.number(range, delivery);
@@ -352,7 +358,7 @@ impl Outbound {
         true
     }
 
-    /// Sends a QoS 1 or 2 copy for the first time. The caller has checked the window.
+    /// Sends a copy for the first time. The caller has checked the window.
     fn send_first(
         &mut self,
         waiting: Waiting,
@@ -360,6 +366,9 @@ impl Outbound {
         dst: &mut BytesMut,
         tally: &mut Tally,
     ) -> Outcome {
+        if let (QoS::AtMostOnce, Some(link)) = (waiting.delivery.qos, &mut self.link) {
+            return send_qos0(link, &waiting.delivery, now_ms, dst, tally);
+        }
         let (sequence, id) = self.assign_id(&waiting);
         let link = self
             .link
@@ -382,7 +391,11 @@ impl Outbound {
 
     fn may_send_front(&self) -> bool {
         let front = self.queue.front();
-        front.is_some_and(|first| self.window_allows() && self.is_id_free(first))
+        front.is_some_and(|first| {
+            let needs_no_window =
+                first.delivery.qos == QoS::AtMostOnce && first.delivery.message.is_ordered;
+            needs_no_window || self.window_allows() && self.is_id_free(first)
+        })
     }
 
     /// Whether a copy may be sent for the first time [MQTT-4.9.0-2]. Pending resends must go first.
@@ -535,6 +548,7 @@ mod tests {
             retain: false,
             publisher: "p".try_into().unwrap(),
             expires_at_ms: None,
+            is_ordered: false,
         }
     }
 
@@ -606,6 +620,27 @@ mod tests {
         bench.connect(Peer::unlimited(Version::V5));
         let tail = bench.outbound.tail_mut().unwrap();
         assert_eq!(tail.payload.len(), TAIL_BYTES, "all of it is sent again");
+    }
+
+    #[test]
+    fn ordered_copies_keep_their_order_at_any_qos_while_other_qos0_passes() {
+        let mut bench = Bench::connected(OutboundConfig::default(), small_window(1));
+        bench.enqueue(copy("busy", 1));
+        bench.outbound.handle_congested();
+        for (payload, qos) in [("on", 0), ("off", 1), ("back", 0)] {
+            bench.enqueue(of(
+                Message {
+                    is_ordered: true,
+                    ..message(payload)
+                },
+                qos,
+            ));
+        }
+        bench.enqueue(copy("other", 0));
+        let _ = bench.outbound.handle_writable(NOW, &mut bench.dst);
+        assert_eq!(bench.written(), ["busy/1", "on/0", "other/0"]);
+        bench.puback(1);
+        assert_eq!(bench.written(), ["off/2", "back/0"]);
     }
 
     #[test]

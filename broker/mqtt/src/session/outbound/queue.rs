@@ -33,9 +33,12 @@ struct Fifos {
     expires_from_ms: u64,
     /// The cluster stores the ordinary copies, so overflow and expiry scans never remove them here.
     is_stored: bool,
+    /// All ordered copies are in one of the two queues. These flags tell which one may have some.
+    has_ordered_reliable: bool,
+    has_ordered_qos0: bool,
 }
 
-/// A QoS 1 or 2 copy that was never sent.
+/// A QoS 1 or 2 copy that was never sent, or a QoS 0 copy that must keep its place among them.
 #[derive(Debug)]
 pub(super) struct Waiting {
     /// Unused for `Secondary` copies: they get their sequence when they are sent.
@@ -170,14 +173,51 @@ impl Queue {
         }
     }
 
+    /// Whether a QoS 0 copy would overtake an ordered copy that waits for the window.
+    pub(super) fn must_line_up(&self, copy: &Delivery) -> bool {
+        let is_ahead = |fifos: &Fifos| fifos.has_ordered_reliable && !fifos.reliable.is_empty();
+        copy.message.is_ordered && self.fifos.get().is_some_and(is_ahead)
+    }
+
+    /// Call before an ordered QoS 1 or 2 copy is added. The ordered QoS 0 copies then stay ahead of it.
+    pub(super) fn line_up_qos0(&mut self) {
+        let Some(fifos) = self.fifos.get_mut() else {
+            return;
+        };
+        if !std::mem::take(&mut fifos.has_ordered_qos0) {
+            return;
+        }
+        let (ordered, others) = fifos
+            .qos0
+            .drain(..)
+            .partition(|copy| copy.message.is_ordered);
+        fifos.qos0 = others;
+        fifos.qos0_bytes -= held_bytes(&ordered);
+        fifos.bytes -= held_bytes(&ordered);
+        ordered.into_iter().for_each(|copy| self.line_up(copy));
+    }
+
+    fn line_up(&mut self, copy: Delivery) {
+        // This range uses no sequence number.
+        let waiting = self.number(IdRange::Secondary, copy);
+        self.push(waiting);
+    }
+
     pub(super) fn push(&mut self, waiting: Waiting) {
         let fifos = self.fifos.made();
+        // The cluster keeps the order for a stored session.
+        fifos.has_ordered_reliable &= !fifos.reliable.is_empty();
+        fifos.has_ordered_reliable |= waiting.delivery.message.is_ordered && !fifos.is_stored;
         fifos.add(&waiting.delivery);
         fifos.reliable.push_back(waiting);
     }
 
     pub(super) fn push_qos0(&mut self, delivery: Delivery) {
+        if self.must_line_up(&delivery) {
+            return self.line_up(delivery);
+        }
         let fifos = self.fifos.made();
+        fifos.has_ordered_qos0 |= delivery.message.is_ordered && !fifos.is_stored;
         fifos.add(&delivery);
         fifos.qos0_bytes += delivery.message.held_bytes();
         fifos.qos0.push_back(delivery);

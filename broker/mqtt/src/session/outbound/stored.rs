@@ -393,6 +393,7 @@ mod tests {
                 retain: false,
                 publisher: "p".try_into().unwrap(),
                 expires_at_ms: (payload == "old").then_some(5),
+                is_ordered: false,
             }),
             qos: QoS::try_from(qos).unwrap(),
             retain: false,

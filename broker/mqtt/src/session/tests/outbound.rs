@@ -344,6 +344,7 @@ impl World {
             retain: false,
             publisher: "publisher".try_into().unwrap(),
             expires_at_ms: lifetime_ms.map(|lifetime| self.now_ms + lifetime),
+            is_ordered: false,
         };
         Delivery {
             message: Arc::new(message),

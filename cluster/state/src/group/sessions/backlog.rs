@@ -33,18 +33,20 @@ pub struct Backlog<'a> {
 }
 
 /// The state times at which a client went offline, and at which its session ends.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expiry {
     pub since_ms: u64,
     pub due_ms: u64,
 }
 
-/// A queue that has ended with messages while nobody was connected to read it.
+/// A queue that has ended with messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndedBacklog {
     /// The client id, or `$share/NAME/FILTER`.
     pub name: String,
     pub is_shared: bool,
+    /// Nobody was connected to read it. Otherwise the last member has left.
+    pub has_expired: bool,
     pub messages: u64,
 }
 

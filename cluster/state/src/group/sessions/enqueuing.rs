@@ -129,12 +129,9 @@ impl Sessions {
                         }
                         result.is_matched = true;
                         let qos = matched.qos.min(message.qos.min(2) as u8);
-                        // QoS 0 goes directly to the client's node, through that node's route. The owner of a device topic has none.
-                        let number = SessionNo(matched.session);
                         if qos == 0
                             && !matched.queues_qos0
-                            && !owner
-                                .is_some_and(|owner| self.passes_qos0(number, owner, message, room))
+                            && !self.passes_qos0(&matched, owner, message, room)
                         {
                             continue;
                         }
@@ -155,25 +152,25 @@ impl Sessions {
         result
     }
 
-    /// Tells whether a session is that of the connected `owner`, gets QoS 0 from its queue, and has room. QoS 0 may fill only half
-    /// of the queue, so that it neither displaces other messages nor keeps them out.
+    /// Tells whether a connected session gets a QoS 0 copy from its queue, and has room. That holds for the `owner` of a device
+    /// topic, and for an ordered message. Other QoS 0 goes directly to the client's node. QoS 0 may fill only half of the queue, so
+    /// that it neither displaces other messages nor keeps them out.
     fn passes_qos0(
         &mut self,
-        number: SessionNo,
-        owner: DeviceOwner,
+        matched: &Match,
+        owner: Option<DeviceOwner>,
         message: &Publication,
         room: Room,
     ) -> bool {
-        let client = message
-            .topic
-            .split(|byte| *byte == b'/')
-            .nth(owner.level as usize);
         let is_served = |one: &&Session| {
-            one.is_connected
-                && owner.pattern < one.limits.device_patterns
-                && client == Some(&*one.client)
+            let is_owner = |owner: DeviceOwner| {
+                let mut levels = message.topic.split(|byte| *byte == b'/');
+                owner.pattern < one.limits.device_patterns
+                    && levels.nth(owner.level as usize) == Some(&*one.client)
+            };
+            one.is_connected && (message.ordered && matched.qos > 0 || owner.is_some_and(is_owner))
         };
-        let Some(session) = self.get(number).filter(is_served) else {
+        let Some(session) = self.get(SessionNo(matched.session)).filter(is_served) else {
             return false;
         };
         let (queue, bytes) = (&session.queue, Stored::bytes_of(message));

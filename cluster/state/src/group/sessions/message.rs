@@ -376,6 +376,7 @@ impl Stored {
             properties,
             qos: QoS::try_from(self.flags.qos()).ok()?,
             retain: self.flags.retain(),
+            is_ordered: self.is_ordered(),
             // The sender does not need the publisher, because No Local was already applied.
             publisher: ClientId::default(),
             expires_at_ms: (self.expires_at_ms != 0).then(|| expires_at_ms(self.expires_at_ms)),

@@ -1,6 +1,7 @@
 //! The retained messages of the device topics whose owners belong to this group.
 
 use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{
@@ -51,9 +52,12 @@ impl GroupState {
     }
 
     pub(super) fn retain(&mut self, from: NodeId, command: DeviceRetain) -> RetainReply {
+        let key = command.retain.as_ref().and_then(|retain| retain.outbox_key);
+        let first_index = key.and_then(|key| self.retained_keys.index_of(&key));
         let outcome = self.try_retain(from, command).unwrap_or(Outcome::Overtaken);
         RetainReply {
             result: outcome.into(),
+            first_index,
             usage: Some(self.retained_usage()),
         }
     }
@@ -76,8 +80,9 @@ impl GroupState {
         if message.held_will && self.retained.tree().get(&topic).is_some_and(yields) {
             return None;
         }
+        let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.
-        if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert(&key)) {
+        if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert_at(&key, index)) {
             return Some(Outcome::Stored);
         }
         let outcome = self.store_retained(&topic, message, &retain, &command);

@@ -37,11 +37,16 @@ impl GroupState {
     pub fn backlogs(&self, slots: Range<usize>) -> impl Iterator<Item = Backlog<'_>> {
         self.sessions.backlogs(slots).map(|one| {
             let is_left = !one.is_connected && one.messages > 0;
-            let client = is_left.then(|| self.clients.get(one.name)).flatten();
-            let times = client.and_then(|client| client.offline_since_ms.zip(end_due(client)));
-            let expiry = times.map(|(since_ms, due_ms)| Expiry { since_ms, due_ms });
+            let expiry = is_left.then(|| self.expiry_of(one.name)).flatten();
             Backlog { expiry, ..one }
         })
+    }
+
+    /// Set if a client is offline, and its session will expire.
+    pub fn expiry_of(&self, id: &[u8]) -> Option<Expiry> {
+        let client = self.clients.get(id)?;
+        let (since_ms, due_ms) = client.offline_since_ms.zip(end_due(client))?;
+        Some(Expiry { since_ms, due_ms })
     }
 
     /// Reports the messages of a session that has expired.
@@ -53,6 +58,7 @@ impl GroupState {
             effects.ended_backlogs.push(EndedBacklog {
                 name: String::from_utf8_lossy(id).into_owned(),
                 is_shared: false,
+                has_expired: true,
                 messages,
             });
         }

@@ -181,8 +181,8 @@ impl GroupState {
         effects.add(apply.news);
         EnqueueReply {
             unmatched: enqueued.is_none(),
+            unattended: unattended.filter(|_| enqueued.is_some()),
             refused: enqueued.is_some_and(|enqueued| enqueued.is_refused),
-            unattended,
             ..EnqueueReply::default()
         }
     }

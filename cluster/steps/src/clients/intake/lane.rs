@@ -42,6 +42,10 @@ pub struct LaneTerms {
     pub is_home: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,
+    /// The subscription has QoS 2, so no other member gets a job once it is taken.
+    pub is_exact: bool,
+    /// The member is about to unsubscribe, and takes nothing more.
+    pub is_leaving: bool,
     /// No other member could take a job that goes back.
     pub is_alone: bool,
     /// The node has no memory to read the lane.
@@ -131,7 +135,7 @@ impl<K, C> Lane<K, C> {
         self.committing.len() + self.moving
     }
 
-    fn hangs(&self, now_ms: u64) -> bool {
+    pub fn hangs(&self, now_ms: u64) -> bool {
         self.reservations() > 0 && now_ms >= self.reserved_ms + HANG_MS
     }
 
@@ -150,7 +154,10 @@ impl<K, C> Lane<K, C> {
 
     /// The arrival of the job that can be taken now.
     pub fn next_arrival(&self, now_ms: u64) -> Option<u64> {
-        let next = self.waiting.front().filter(|_| !self.hangs(now_ms))?;
+        let next = self
+            .waiting
+            .front()
+            .filter(|_| !self.hangs(now_ms) && !self.terms.is_leaving)?;
         (self.moving_ahead == 0 || next.job.way == Way::Moved).then_some(next.arrival)
     }
 

@@ -7,7 +7,7 @@ const PERIOD_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct JobLimit {
-    /// The sum of the windows of the subscriptions, and of all their lanes.
+    /// The sum of the windows of the subscriptions, and the same with all lanes of those below QoS 2.
     floor: usize,
     ceiling: usize,
     /// The client may wait for a larger batch before it acknowledges.
@@ -26,7 +26,10 @@ impl JobLimit {
             .filter(|terms| terms.is_home)
             .map(window)
             .sum();
-        self.ceiling = lanes.map(window).sum();
+        self.ceiling = lanes
+            .filter(|terms| terms.is_home || !terms.is_exact)
+            .map(window)
+            .sum();
     }
 
     pub fn at(&self, now_ms: u64) -> usize {
@@ -54,6 +57,6 @@ impl JobLimit {
 
     /// The connection holds these jobs, and has taken nothing for long.
     pub fn handle_silence(&mut self, jobs: usize) {
-        self.is_lifted |= jobs >= self.floor;
+        self.is_lifted |= jobs >= self.floor && self.ceiling > self.floor;
     }
 }

@@ -21,6 +21,9 @@ pub const TICK_MS: u64 = 25;
 /// A connection that takes nothing for this long hangs. So does a lane that confirms nothing.
 const HANG_MS: u64 = 5_000;
 
+/// Without credit, a deferred job comes back at once if all members are busy. So it waits longer.
+const DEFER_MS: u64 = 250;
+
 /// The state of a connection's output.
 #[derive(Debug, Clone, Copy)]
 pub struct Window {
@@ -37,7 +40,7 @@ pub struct Window {
 #[derive(Debug)]
 pub struct Intake<K, C> {
     lanes: Vec<Lane<K, C>>,
-    /// The lanes understand reports. Below that feature level, their windows alone limit the jobs, and none goes back.
+    /// The lanes understand reports. Below that feature level, their windows alone limit the jobs.
     pub has_credit: bool,
     limit: JobLimit,
     arrivals: u64,
@@ -117,11 +120,21 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         }
     }
 
-    pub fn needs_tick(&self) -> bool {
-        let lacks_credit = |lane: &Lane<K, C>| lane.would_rise_to(self.capacity.max(1));
+    /// Tells whether jobs of these lanes are taken, and have not reached the output yet.
+    pub fn has_reserved(&self, is_meant: impl Fn(K) -> bool, now_ms: u64) -> bool {
         self.lanes
             .iter()
-            .any(|lane| lane.waiting() > 0 || lane.terms.is_paused || lacks_credit(lane))
+            .any(|lane| is_meant(lane.key) && lane.reserved(now_ms) > 0)
+    }
+
+    pub fn needs_tick(&self) -> bool {
+        let lacks_credit = |lane: &Lane<K, C>| lane.would_rise_to(self.capacity.max(1));
+        self.lanes.iter().any(|lane| {
+            lane.waiting() > 0
+                || lane.terms.is_paused
+                || lane.terms.is_leaving
+                || lacks_credit(lane)
+        })
     }
 
     pub fn handle_tick(&mut self, now_ms: u64) {
@@ -175,6 +188,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         self.lanes.iter_mut().find_map(|lane| {
             let is_due = match lane.waited_ms(now_ms) {
                 None => lane.terms.is_paused && lane.credit() > 0 && idle_ms >= HANG_MS,
+                Some(waited_ms) if lane.hangs(now_ms) => waited_ms >= TICK_MS,
                 // A job that has moved counts twice for a moment.
                 Some(_) if waiting <= self.free => false,
                 Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
@@ -185,6 +199,18 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             }
             Some((lane.key, lane.poll_report()?))
         })
+    }
+
+    /// Without credit, returns a job that has waited at a busy connection. Its lane then prefers another member.
+    pub fn poll_deferred(&mut self, now_ms: u64) -> Option<Job<C>> {
+        (self.free == 0 && now_ms >= self.taken_ms + DEFER_MS).then_some(())?;
+        let mut lanes = self
+            .lanes
+            .iter_mut()
+            .filter(|lane| !lane.terms.is_bound && !lane.terms.is_alone);
+        lanes
+            .find(|lane| lane.waited_ms(now_ms) >= Some(DEFER_MS))?
+            .take()
     }
 
     /// Updates the capacity, and gives credit for the places that have become free.

@@ -165,9 +165,43 @@ fn repeats_need_no_capacity() {
 
 #[test]
 fn all_lanes_share_one_window_unless_the_client_waits_for_a_larger_batch() {
-    let mut bench = Bench::new(1_024, LaneTerms::default());
-    (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..256));
-    assert_eq!(bench.sent().len(), 256);
+    for (is_exact, more) in [(false, 256), (true, 0)] {
+        let mut bench = Bench::new(
+            1_024,
+            LaneTerms {
+                is_exact,
+                ..LaneTerms::default()
+            },
+        );
+        (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..256));
+        assert_eq!(bench.sent().len(), 256);
+        bench.tick_after(HANG_MS);
+        assert_eq!(bench.sent().len(), more);
+    }
+}
+
+#[test]
+fn a_lane_whose_moves_do_not_arrive_gives_back_its_other_jobs() {
+    let mut bench = Bench::new(
+        1,
+        LaneTerms {
+            is_bound: true,
+            ..LaneTerms::default()
+        },
+    );
+    bench.assign(0, Way::Moved, 0..2);
+    bench.sent();
     bench.tick_after(HANG_MS);
-    assert_eq!(bench.sent().len(), 256);
+    assert_eq!(bench.reports(), [(0, 0, true)]);
+}
+
+#[test]
+fn without_credit_a_busy_connection_defers_single_jobs() {
+    let mut bench = Bench::new(1, LaneTerms::default());
+    bench.intake.has_credit = false;
+    (0..2).for_each(|lane| bench.assign(lane, Way::Committed, 0..1));
+    assert_eq!(bench.sent(), [(0, 0)]);
+    assert!(bench.intake.poll_deferred(bench.now_ms).is_none());
+    bench.tick_after(DEFER_MS);
+    assert!(bench.reports().is_empty() && bench.intake.poll_deferred(bench.now_ms).is_some());
 }

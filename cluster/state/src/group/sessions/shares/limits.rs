@@ -14,7 +14,7 @@ impl Share {
         room.narrow(self.limits, &self.queue, || self.is_read())
     }
 
-    fn is_read(&self) -> bool {
+    pub(super) fn is_read(&self) -> bool {
         self.members.iter().any(|member| member.node.is_some())
     }
 }

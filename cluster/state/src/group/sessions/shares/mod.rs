@@ -5,6 +5,7 @@
 mod affinity;
 mod backup;
 mod credit;
+mod enqueuing;
 mod former;
 mod gaps;
 #[cfg(any(test, feature = "testing"))]
@@ -70,7 +71,7 @@ pub struct News {
     pub moves: bool,
     /// Set if the share has ended.
     pub ended: Option<EndedShareRecord>,
-    /// Set if the share has ended with the session of an offline member, and still had messages.
+    /// Set if the share has ended, and still had messages.
     pub ended_backlog: Option<EndedBacklog>,
 }
 
@@ -210,11 +211,16 @@ impl Shares {
     fn end(&mut self, text: &str, apply: &mut Apply<'_>) -> Option<Arc<str>> {
         let (text, share) = self.all.remove_entry(text)?;
         self.moves.forget(&text);
-        let is_lost = share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
-        apply.news.ended_backlog = (is_lost && share.queue.len() > 0).then(|| EndedBacklog {
+        let has_expired =
+            share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
+        // Former members complete what they hold.
+        let held: usize = share.former.values().map(|one| one.open.len()).sum();
+        let messages = u64::from(share.queue.len()).saturating_sub(held as u64);
+        apply.news.ended_backlog = (messages > 0).then(|| EndedBacklog {
             name: text.to_string(),
             is_shared: true,
-            messages: share.queue.len().into(),
+            has_expired,
+            messages,
         });
         apply.news.ended = Some(EndedShareRecord {
             share: Bytes::copy_from_slice(text.as_bytes()),
@@ -227,7 +233,7 @@ impl Shares {
         Some(text)
     }
 
-    /// Queues a message for a share. Returns `None` if the share does not exist.
+    /// Queues a message for a share. Returns `None` if the share does not exist, or does not queue it.
     pub fn enqueue(
         &mut self,
         text: &[u8],
@@ -236,6 +242,10 @@ impl Shares {
         apply: &mut Apply<'_>,
     ) -> Option<Enqueued> {
         let text = std::str::from_utf8(text).ok()?;
+        let is_unread = |share: &Share| share.only_orders(message) && !share.is_read();
+        if message.ordered && self.all.get(text).is_some_and(is_unread) {
+            return None;
+        }
         self.change(text, apply, |share, context| {
             // A known key means a duplicate: the message is already enqueued.
             match key.is_none_or(|key| share.keys.insert(key)) {

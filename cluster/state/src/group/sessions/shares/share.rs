@@ -17,24 +17,19 @@ use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, MovedCopy, Overflow, Publication, QueueLimits, SettledSession, ShareLane,
-    ShareStrategy,
+    Fate, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,
 };
 use smallvec::SmallVec;
 
 use super::super::counts::Counts;
-use super::super::queue::{Copy, Ids, Queue, QueuedCopy, Stage};
-use super::super::{Enqueued, PayloadFiles, Room, Stored};
+use super::super::queue::{Queue, QueuedCopy};
+use super::super::{PayloadFiles, Room, Stored};
 use super::former::Former;
 use super::member::{Given, Member};
 use super::moves::{Move, Moves};
 use super::returned::Returned;
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
-
-/// How many later messages may pass a refused message, beyond the queue's limit. Each keeps a slot until that message is gone,
-/// or until `close_gaps` runs.
-const PASSED_MAX: u64 = 250_000;
 
 #[derive(Debug)]
 pub(super) struct Share {
@@ -123,63 +118,6 @@ impl Share {
 
     pub fn place_of(&self, client: &[u8]) -> Option<usize> {
         self.members.iter().position(|one| *one.client == *client)
-    }
-
-    /// Queues a message. The result tells whether the publisher must be notified of a rejection.
-    pub fn enqueue(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
-        let copy = Copy {
-            message: Some(Arc::new(Stored::with_files(
-                message,
-                context.now_ms,
-                context.files,
-            ))),
-            ids: Ids::default(),
-            qos: message.qos.min(2) as u8,
-            retain: message.retain,
-            stage: Stage::Waiting,
-            is_assigned: false,
-        };
-        let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
-        let limits = self.limits_within(context.room);
-        self.make_room_among_passed(bytes, limits, context);
-        self.drop_refused(bytes, context);
-        // Assigned messages stay. The others may be dropped to free space.
-        let is_in = self.queue.push(
-            copy,
-            &limits,
-            false,
-            context.level,
-            context.now_ms,
-            context.counts,
-        );
-        self.deal(context);
-        Enqueued {
-            is_matched: true,
-            is_refused: !is_in && self.limits.overflow() == Overflow::Refuse,
-            news: Vec::new(),
-        }
-    }
-
-    /// Applies expiry and limits to the oldest refused messages, before a message of this size is added.
-    fn drop_refused(&mut self, bytes: u64, context: &mut ShareContext<'_>) {
-        let drops_oldest =
-            self.limits.overflow() == Overflow::DropOld && bytes <= self.limits.bytes;
-        while let Some(sequence) = self.returned.first_refused() {
-            let passed = self.queue.end() - sequence;
-            if self
-                .message(sequence)
-                .is_some_and(|one| one.is_expired(context.now_ms))
-            {
-                self.done(sequence, Fate::Expired, context.counts);
-            } else if drops_oldest && self.queue.is_full_for(bytes, &self.limits)
-                || passed > u64::from(self.limits.messages) + PASSED_MAX
-            {
-                self.done(sequence, Fate::Refused, context.counts);
-                self.queue.count_overflow(context.counts);
-            } else {
-                return;
-            }
-        }
     }
 
     pub fn message(&self, sequence: u64) -> Option<&Arc<Stored>> {
@@ -393,6 +331,9 @@ impl Share {
             match sent_end {
                 SentEnd::Completes(end) if number < end => {
                     self.done(sequence, Fate::Handed, counts)
+                }
+                SentEnd::Unknown if qos == 0 && self.is_ordered_qos0(sequence) => {
+                    self.done(sequence, Fate::Abandoned, counts)
                 }
                 // [MQTT-4.8.2-4], [MQTT-4.8.2-5]
                 SentEnd::Unknown if is_exact && number < taken_end => {

@@ -295,7 +295,7 @@ fn an_ended_lane_tells_whether_a_member_may_have_got_a_message() {
 
 #[test]
 fn a_lane_reports_the_messages_that_end_with_the_session_of_the_last_member() {
-    for (is_offline, lost) in [(false, vec![]), (true, vec![1])] {
+    for is_offline in [false, true] {
         let (mut home, mut lane) = both();
         lane.report(None);
         if is_offline {
@@ -309,8 +309,8 @@ fn a_lane_reports_the_messages_that_end_with_the_session_of_the_last_member() {
             effects
                 .ended_backlogs
                 .iter()
-                .map(|one| one.messages)
-                .eq(lost)
+                .map(|one| (one.messages, one.has_expired))
+                .eq([(1, is_offline)])
         );
     }
 }

@@ -109,3 +109,29 @@ fn only_a_member_without_credit_divides_its_window_among_the_lanes() {
     assert_eq!(all(None), [1, 32, 4, 64]);
     assert_eq!(all(Some(1)), [15, 32, 32, 64]);
 }
+
+#[test]
+fn slots_count_only_when_the_backlog_without_them_is_gone() {
+    for (has_backlog, holders) in [(true, 1), (false, 2)] {
+        let join = |client| JoinShare {
+            strategy: ShareStrategy::WaitByTopic.into(),
+            ..taking(client, 1, 9)
+        };
+        let mut bench = Bench::with(&[join("d1"), join("d2")]);
+        for slot in u32::from(!has_backlog)..8 {
+            let message = Publication {
+                slot,
+                qos: 1,
+                ..Publication::default()
+            };
+            bench.change(|shares, apply| shares.enqueue(SHARE.as_bytes(), &message, None, apply));
+        }
+        assert_eq!(
+            ["d1", "d2"]
+                .iter()
+                .filter(|one| !bench.held(one, 1).is_empty())
+                .count(),
+            holders
+        );
+    }
+}

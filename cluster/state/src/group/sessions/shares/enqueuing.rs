@@ -1,0 +1,105 @@
+//! Adds a message to the queue of a shared subscription, within its limits.
+
+use std::sync::Arc;
+
+use flotte_proto::{Fate, Overflow, Publication};
+
+use super::super::counts::Dropped;
+use super::super::queue::{Copy, Ids, Stage};
+use super::super::{Enqueued, Stored};
+use super::share::{Share, ShareContext};
+
+/// How many later messages may pass a refused message, beyond the queue's limit. Each keeps a slot until that message is gone,
+/// or until `close_gaps` runs.
+const PASSED_MAX: u64 = 250_000;
+
+impl Share {
+    /// Queues a message. The result tells whether the publisher must be notified of a rejection.
+    pub fn enqueue(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
+        // As in a session, QoS 0 must not displace other messages.
+        if self.only_orders(message) && self.queue.is_half_full(&self.limits_within(context.room)) {
+            context.counts.accepted += 1;
+            context.counts.drop(Dropped::QueueFull, 1);
+            return Enqueued {
+                is_matched: true,
+                ..Enqueued::default()
+            };
+        }
+        // A backlog from before feature level 10 goes by topic. Later messages of its topics must not go to other members.
+        let oldest = || self.message(self.queue.first());
+        if message.slot != 0 && oldest().is_some_and(|oldest| oldest.slot() == 0) {
+            return self.enqueue(
+                &Publication {
+                    slot: 0,
+                    ..message.clone()
+                },
+                context,
+            );
+        }
+        let copy = Copy {
+            message: Some(Arc::new(Stored::with_files(
+                message,
+                context.now_ms,
+                context.files,
+            ))),
+            ids: Ids::default(),
+            qos: message.qos.min(2) as u8,
+            retain: message.retain,
+            stage: Stage::Waiting,
+            is_assigned: false,
+        };
+        let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
+        let limits = self.limits_within(context.room);
+        self.make_room_among_passed(bytes, limits, context);
+        self.drop_refused(bytes, context);
+        // Assigned messages stay. The others may be dropped to free space.
+        let is_in = self.queue.push(
+            copy,
+            &limits,
+            false,
+            context.level,
+            context.now_ms,
+            context.counts,
+        );
+        self.deal(context);
+        Enqueued {
+            is_matched: true,
+            is_refused: !is_in && self.limits.overflow() == Overflow::Refuse,
+            news: Vec::new(),
+        }
+    }
+
+    /// Applies expiry and limits to the oldest refused messages, before a message of this size is added.
+    fn drop_refused(&mut self, bytes: u64, context: &mut ShareContext<'_>) {
+        let drops_oldest =
+            self.limits.overflow() == Overflow::DropOld && bytes <= self.limits.bytes;
+        while let Some(sequence) = self.returned.first_refused() {
+            let passed = self.queue.end() - sequence;
+            if self
+                .message(sequence)
+                .is_some_and(|one| one.is_expired(context.now_ms))
+            {
+                self.done(sequence, Fate::Expired, context.counts);
+            } else if drops_oldest && self.queue.is_full_for(bytes, &self.limits)
+                || passed > u64::from(self.limits.messages) + PASSED_MAX
+            {
+                self.done(sequence, Fate::Refused, context.counts);
+                self.queue.count_overflow(context.counts);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Tells whether a QoS 0 message comes only to keep its place behind a will. It is not for offline members.
+    pub fn only_orders(&self, message: &Publication) -> bool {
+        message.ordered && message.qos == 0 && !self.limits.qos0
+    }
+
+    /// Such a message must not be sent twice.
+    pub fn is_ordered_qos0(&self, sequence: u64) -> bool {
+        let copy = self.queue.copy(sequence).filter(|copy| copy.qos == 0);
+        copy.and_then(|copy| copy.message.as_ref())
+            .is_some_and(|one| one.is_ordered())
+    }
+}

@@ -1,0 +1,130 @@
+//! A will or a retained message gets its place in line once. Neither its QoS nor a repeat changes that place.
+
+use flotte_tests::broker::START_LIMIT;
+use flotte_tests::wire::prop;
+use flotte_tests::{
+    Client, Cluster, Version, admin, block_on, connect, fresh, props, publish, until, will,
+};
+
+use crate::common::{durable, on_shared, reconnect};
+
+/// A subscriber that takes this many messages at a time.
+async fn reader(cluster: &Cluster, filter: &str, expiry_s: u32, window: u16) -> Client {
+    let limits = props()
+        .u16(prop::RECEIVE_MAXIMUM, window)
+        .u32(prop::SESSION_EXPIRY, expiry_s);
+    let mut reader = Client::connect(
+        cluster.mqtt(0),
+        Version::V5,
+        connect(fresh("r")).props(limits),
+    )
+    .await;
+    reader.subscribe(filter, 2).await;
+    reader
+}
+
+#[test]
+fn online_follows_the_will_at_any_qos_and_at_any_kind_of_subscriber() {
+    on_shared(async |cluster| {
+        for (will_qos, qos) in (0..3).flat_map(|will| (0..3).map(move |online| (will, online))) {
+            let (topic, mut readers) = (fresh("state"), Vec::new());
+            for (expiry_s, window) in [(0, 1), (60, 1), (60, 9)] {
+                for filter in [topic.clone(), format!("$share/{expiry_s}-{window}/{topic}")] {
+                    readers.push(reader(cluster, &filter, expiry_s, window).await);
+                }
+            }
+            let hello = connect(&topic).will(will(&topic, "offline").qos(will_qos).retain());
+            let mut first = Client::connect(cluster.mqtt(1), Version::V5, hello.clone()).await;
+            first.publish(publish(&topic).qos1(1).payload("busy")).await;
+            let mut open = Vec::new();
+            for reader in &mut readers {
+                open.push(reader.recv_publish().await);
+            }
+            first.cut();
+            let mut second = Client::connect(cluster.mqtt(1), Version::V5, hello).await;
+            second
+                .publish(publish(&topic).qos_bits(qos, 1).retain().payload("online"))
+                .await;
+            second.fence().await;
+            for (mut reader, busy) in readers.into_iter().zip(open) {
+                reader.acknowledge(&busy).await;
+                reader.take("offline").await;
+                reader.take("online").await;
+                reader.fence().await;
+            }
+            second.leave().await;
+        }
+    });
+}
+
+#[test]
+fn the_repeat_of_a_retained_message_does_not_follow_the_replay_of_a_newer_one() {
+    for is_device in [false, true] {
+        block_on(async {
+            let mut cluster = Cluster::start_with(|launch| {
+                if is_device {
+                    launch.device_topics("state/{client}")
+                } else {
+                    launch
+                }
+            });
+            let mut older = cluster.client(2, Version::V5).await;
+            older.subscribe("state/#", 2).await;
+            let (ids, mut devices) = (
+                Vec::from_iter((0..16).map(|number| format!("d{number}"))),
+                Vec::new(),
+            );
+            for id in &ids {
+                devices
+                    .push(reconnect(cluster.mqtt(1), Version::V5, durable(Version::V5, id)).await);
+            }
+            // The messages stay in the outbox, because one of their destinations does not answer.
+            cluster.nodes[2].pause();
+            for (device, id) in devices.iter_mut().zip(&ids) {
+                device
+                    .send(
+                        publish(format!("state/{id}"))
+                            .qos2(1)
+                            .retain()
+                            .payload("old"),
+                    )
+                    .await;
+            }
+            until(START_LIMIT, "all are retained", async || {
+                let page = admin::json(
+                    cluster.nodes[0].admin(),
+                    "/api/v1/retained?filter=state/%23",
+                )?;
+                (page["items"].as_array()?.len() == ids.len()).then_some(())
+            })
+            .await;
+            cluster.nodes[1].kill9();
+            cluster.nodes[2].resume();
+            let mut other = reconnect(cluster.mqtt(0), Version::V5, connect("other")).await;
+            other.patience = START_LIMIT;
+            for id in &ids {
+                other
+                    .publish(
+                        publish(format!("state/{id}"))
+                            .qos1(1)
+                            .retain()
+                            .payload("new"),
+                    )
+                    .await;
+            }
+            other.subscribe("state/#", 0).await;
+            // A publish waits for the outbox of its client.
+            for id in &ids {
+                let mut device =
+                    reconnect(cluster.mqtt(0), Version::V5, durable(Version::V5, id)).await;
+                device.patience = START_LIMIT;
+                device.publish(publish("done").qos1(2)).await;
+            }
+            let got = other.collect_to_fence().await;
+            let last = std::collections::BTreeMap::from_iter(
+                got.iter().map(|one| (one.topic(), one.payload())),
+            );
+            assert_eq!(Vec::from_iter(last.values()), [b"new"; 16]);
+        });
+    }
+}
