@@ -51,6 +51,8 @@ pub struct Asking {
     pub backlog: Option<Backlog>,
     /// The local session outlives the relay.
     pub has_queue: bool,
+    /// So does the remote session.
+    pub has_remote_queue: bool,
 }
 
 pub struct Relay<'a> {
@@ -178,9 +180,10 @@ impl<'a> Relay<'a> {
         // The local session keeps to its window, so its lane needs no limit in bytes.
         let reads_local = !remote.connection.is_congested() && !self.repeats.is_busy();
         let reads_remote = !local.connection.is_congested()
-            && (!remote.lane.is_full() || remote.lane.is_over_quota());
+            && (!remote.lane.is_full()
+                || remote.lane.is_over_quota() && self.asking.has_remote_queue);
         let mut has_moved = reads_remote && remote.connection.read(cx)?;
-        if local.connection.is_congested() {
+        if !reads_remote {
             self.keep_alive.excuse_silence();
         }
         self.forward(Way::In)?;
@@ -321,7 +324,10 @@ impl<'a> Relay<'a> {
                 {
                     self.repeats.check(message)
                 }
-                Packet::Publish(message) if way == Way::In && this.lane.skips(&message) => {}
+                Packet::Publish(message)
+                    if way == Way::In
+                        && self.asking.has_remote_queue
+                        && this.lane.skips(&message) => {}
                 Packet::Publish(message) => this.lane.handle_publish(message, is_echo),
                 Packet::PubRel(release) => this.lane.handle_release(release.packet_id),
                 Packet::PubAck(ack) => other.lane.handle_ack(ack.packet_id, ack.reason),

@@ -62,6 +62,7 @@ struct LastAttempt {
     /// How many relays in a row have failed soon after their start.
     early_ends: u32,
     suspects: Suspects,
+    inward_suspects: Suspects,
 }
 
 pub struct Supervisor {
@@ -261,7 +262,9 @@ impl Supervisor {
         let began = Instant::now();
         relay.local.lane.suspects = std::mem::take(&mut last.suspects);
         relay.local.lane.suspects.pace.limit = self.config.publish_rate;
+        relay.remote.lane.suspects = std::mem::take(&mut last.inward_suspects);
         let ended = relay.run().await;
+        last.inward_suspects = relay.remote.lane.take_suspects();
         last.was_good = relay.crossed > 0 || began.elapsed() >= GOOD_AFTER;
         last.was_connected = true;
         last.early_ends = if began.elapsed() < GOOD_AFTER {
@@ -277,7 +280,10 @@ impl Supervisor {
             last.suspects = relay.local.lane.take_suspects();
         }
         // The remote broker closes first if the local side has failed. Otherwise the connection is dead, and nothing can be sent.
-        if matches!(ended, Ok(()) | Err(Error::Local(_) | Error::Unacknowledged)) {
+        if matches!(
+            ended,
+            Ok(()) | Err(Error::Local(_) | Error::Unacknowledged | Error::Skipped)
+        ) {
             if self.config.remote_state {
                 relay
                     .remote
@@ -321,6 +327,7 @@ impl Supervisor {
             RetainHandling::SendAlways
         };
         let asking = Asking {
+            has_remote_queue: !self.config.starts_clean(),
             has_queue: self.config.queue_offline,
             local: self.routes.for_local(&stored, remote.session, retained),
             remote: self.routes.for_remote(&stored, version),

@@ -332,6 +332,7 @@ impl World {
         let text = "x".repeat(usize::from(topic)).as_str().try_into();
         let content = Property::ContentType(text.expect("a valid text"));
         let message = Message {
+            is_ordered: false,
             topic: topic_of(topic),
             payload: Bytes::from(vec![0; usize::from(padding % 1_000)]),
             properties: Properties::from(vec![content]),

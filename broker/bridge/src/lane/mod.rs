@@ -17,7 +17,7 @@ use std::collections::{BTreeSet, VecDeque};
 use flotte_client::Limits;
 use flotte_mqtt::packet::{Packet, PubAck, PubComp, PubRec, PubRel, Publish};
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::{PacketId, QoS, Version, codec};
+use flotte_mqtt::{ByteStr, PacketId, QoS, Version, codec};
 use hashbrown::HashMap;
 use tokio::time::Instant;
 
@@ -123,7 +123,8 @@ pub struct Lane {
     quota: Quota,
     now: Instant,
     is_stopping: bool,
-    has_skipped: bool,
+    /// The topics of the messages that stay at the source.
+    skipped: Ids<ByteStr>,
     pub suspects: Suspects,
     probe: Probe,
     /// QoS 0 messages wait for the pace, and for the end of a probe: the target might close the connection for one of them.
@@ -153,7 +154,7 @@ impl Lane {
             quota: Quota::new(refusals),
             now,
             is_stopping: false,
-            has_skipped: false,
+            skipped: Ids::default(),
             suspects: Suspects::default(),
             probe: Probe::Off,
             held: VecDeque::new(),
@@ -170,13 +171,23 @@ impl Lane {
     /// Whether to leave a message unacknowledged at the source, because too many wait for a full disk. The source must still be
     /// read: its acknowledgements may be what frees the disk.
     pub fn skips(&mut self, message: &Publish) -> bool {
-        self.has_skipped |= self.is_full() && self.is_over_quota();
-        self.has_skipped && message.packet_id.is_some()
+        let Some(id) = message.packet_id else {
+            let older = self
+                .skipped
+                .iter()
+                .filter(|(_, topic)| message.retain && **topic == message.topic);
+            self.suspects.outdated.extend(older.map(|(id, _)| id));
+            return false;
+        };
+        let skips = !self.skipped.is_empty() || self.is_full() && self.is_over_quota();
+        self.skipped
+            .extend(skips.then(|| (id, message.topic.compact())));
+        skips
     }
 
     /// Whether the skipped messages are next. Only a new connection gets them.
     pub fn needs_repeats(&self) -> bool {
-        self.has_skipped && self.waiting.is_empty() && self.in_flight.is_empty()
+        !self.skipped.is_empty() && self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
     /// How many messages the target has got and not finished.

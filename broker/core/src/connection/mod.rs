@@ -130,6 +130,8 @@ struct Rare {
     disk_check: Option<Box<DiskCheck>>,
     /// The session groups that have got messages of this connection since their last flush.
     unflushed: Unflushed,
+    /// An ordered QoS 0 message has gone to one of them. No acknowledgement tells when it is there.
+    has_ordered_qos0: bool,
     /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
     /// Set while the client needs more than its smallest window.

@@ -370,4 +370,5 @@ fn messages_beyond_the_buffer_stay_at_the_source_while_the_disk_is_full() {
     lane.handle_ack(id(1), OK);
     assert!(lane.skips(&message("local/a", 1, 3)) && lane.needs_repeats());
     assert_eq!(lane.outputs.dropped, []);
+    assert!(!lane.skips(&message("local/a", 0, 0)) && lane.suspects.outdated.contains(&id(2)));
 }

@@ -73,7 +73,9 @@ impl Connection {
         {
             self.session.set_durable(expiry > 0);
         }
-        let is_settled = self.waiting.is_empty() && self.session.inbound().lock().is_settled();
+        let is_settled = self.waiting.is_empty()
+            && self.session.inbound().lock().is_settled()
+            && !self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
         let routed = self.leave_waiting(&end);
         // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {

@@ -194,7 +194,9 @@ impl Connection {
         let expiry = publish.properties.message_expiry();
         Outgoing {
             content: Message {
-                is_ordered: self.will_topic.is(&topic),
+                // QoS 0 must neither stop for a full disk, nor fill it further.
+                is_ordered: self.will_topic.is(&topic)
+                    && !self.worker.shared.cluster().has_full_disks(),
                 topic,
                 properties: without_expiry(&publish),
                 payload: publish.payload,
@@ -302,7 +304,9 @@ impl Connection {
         self.worker.count_routed(&message);
         let storing = Unflushed::of(&matched, message.route_qos());
         if !storing.is_empty() {
-            self.rare.get_or_insert_default().unflushed.add(storing);
+            let rare = self.rare.get_or_insert_default();
+            rare.unflushed.add(storing);
+            rare.has_ordered_qos0 |= message.route_qos() > message.qos;
         }
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let completion = ticket.filter(|_| matched.is_remote()).map(|ticket| {

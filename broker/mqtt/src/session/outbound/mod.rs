@@ -644,6 +644,27 @@ mod tests {
     }
 
     #[test]
+    fn a_full_queue_drops_ordered_qos0_before_qos1() {
+        let config = OutboundConfig {
+            queue_max_messages: 3,
+            overflow: Overflow::DropOld,
+            ..OutboundConfig::default()
+        };
+        let mut bench = Bench::connected(config, small_window(1));
+        for (payload, qos) in [("busy", 1), ("off", 1), ("on", 0), ("last", 1)] {
+            bench.enqueue(of(
+                Message {
+                    is_ordered: true,
+                    ..message(payload)
+                },
+                qos,
+            ));
+        }
+        (1..=2).for_each(|id| drop(bench.puback(id)));
+        assert_eq!(bench.written(), ["busy/1", "off/2", "last/3"]);
+    }
+
+    #[test]
     fn an_idle_session_is_small() {
         assert!(size_of::<Outbound>() <= 200, "{}", size_of::<Outbound>());
     }

@@ -36,6 +36,8 @@ struct Fifos {
     /// All ordered copies are in one of the two queues. These flags tell which one may have some.
     has_ordered_reliable: bool,
     has_ordered_qos0: bool,
+    /// `reliable` may have QoS 0 copies.
+    has_lined_up: bool,
 }
 
 /// A QoS 1 or 2 copy that was never sent, or a QoS 0 copy that must keep its place among them.
@@ -201,6 +203,19 @@ impl Queue {
         // This range uses no sequence number.
         let waiting = self.number(IdRange::Secondary, copy);
         self.push(waiting);
+        self.fifos.made().has_lined_up = true;
+    }
+
+    fn pop_lined_up(&mut self) -> Option<Delivery> {
+        let fifos = self.fifos.get_mut().filter(|fifos| fifos.has_lined_up)?;
+        let at = fifos
+            .reliable
+            .iter()
+            .position(|one| one.delivery.qos == QoS::AtMostOnce);
+        fifos.has_lined_up = at.is_some();
+        let copy = fifos.reliable.remove(at?)?.delivery;
+        fifos.bytes -= copy.message.held_bytes();
+        Some(copy)
     }
 
     pub(super) fn push(&mut self, waiting: Waiting) {
@@ -242,7 +257,7 @@ impl Queue {
 
     /// Removes the oldest copy that a new copy of this QoS may evict.
     pub(super) fn pop_oldest(&mut self, qos: QoS) -> Option<Delivery> {
-        match self.pop_qos0() {
+        match self.pop_qos0().or_else(|| self.pop_lined_up()) {
             None if qos > QoS::AtMostOnce && !self.is_stored() => {
                 self.front()
                     .filter(|first| !first.delivery.is_from_share_queue())?;

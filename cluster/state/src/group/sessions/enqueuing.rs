@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
-use flotte_proto::{DeviceOwner, Overflow, Publication, ReplayStep, Replayed};
+use flotte_proto::{DeviceOwner, Overflow, Publication, QueueLimits, ReplayStep, Replayed};
 use smallvec::SmallVec;
 
 use super::counts::Dropped;
@@ -153,8 +153,7 @@ impl Sessions {
     }
 
     /// Tells whether a connected session gets a QoS 0 copy from its queue, and has room. That holds for the `owner` of a device
-    /// topic, and for an ordered message. Other QoS 0 goes directly to the client's node. QoS 0 may fill only half of the queue, so
-    /// that it neither displaces other messages nor keeps them out.
+    /// topic, and for an ordered message. Other QoS 0 goes directly to the client's node.
     fn passes_qos0(
         &mut self,
         matched: &Match,
@@ -173,11 +172,13 @@ impl Sessions {
         let Some(session) = self.get(SessionNo(matched.session)).filter(is_served) else {
             return false;
         };
-        let (queue, bytes) = (&session.queue, Stored::bytes_of(message));
-        let mut half = session.limits;
-        (half.messages, half.bytes) = (half.messages / 2, half.bytes / 2);
-        let limits = room.narrow(half, queue, || true);
-        let has_room = queue.len() == 0 || !queue.is_full_for(bytes, &limits);
+        let limits = room.narrow(qos0_limits(session.limits, message), &session.queue, || {
+            true
+        });
+        let has_room = session.queue.len() == 0
+            || !session
+                .queue
+                .is_full_for(Stored::bytes_of(message), &limits);
         if !has_room {
             self.counts.accepted += 1;
             self.counts.drop(Dropped::QueueFull, 1);
@@ -250,4 +251,13 @@ impl Sessions {
         }
         found
     }
+}
+
+/// QoS 0 may fill only half of a queue, so that it neither displaces other messages nor keeps them out. A retained message that
+/// undoes a will has as much room as that will.
+pub(super) fn qos0_limits(mut limits: QueueLimits, message: &Publication) -> QueueLimits {
+    if !(message.ordered && message.retain) {
+        (limits.messages, limits.bytes) = (limits.messages / 2, limits.bytes / 2);
+    }
+    limits
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use flotte_proto::{Fate, Overflow, Publication};
 
 use super::super::counts::Dropped;
+use super::super::enqueuing::qos0_limits;
 use super::super::queue::{Copy, Ids, Stage};
 use super::super::{Enqueued, Stored};
 use super::share::{Share, ShareContext};
@@ -16,8 +17,11 @@ const PASSED_MAX: u64 = 250_000;
 impl Share {
     /// Queues a message. The result tells whether the publisher must be notified of a rejection.
     pub fn enqueue(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
-        // As in a session, QoS 0 must not displace other messages.
-        if self.only_orders(message) && self.queue.is_half_full(&self.limits_within(context.room)) {
+        let is_full = || {
+            let limits = qos0_limits(self.limits_within(context.room), message);
+            self.queue.len() > 0 && self.queue.is_full_for(Stored::bytes_of(message), &limits)
+        };
+        if self.only_orders(message) && is_full() {
             context.counts.accepted += 1;
             context.counts.drop(Dropped::QueueFull, 1);
             return Enqueued {

@@ -135,3 +135,27 @@ fn slots_count_only_when_the_backlog_without_them_is_gone() {
         );
     }
 }
+
+#[test]
+fn ordered_qos_0_displaces_no_job_and_waits_for_no_offline_member() {
+    for (is_connected, retain, queued) in [(true, false, 10), (true, true, 20), (false, true, 1)] {
+        let mut bench = Bench::with(&[taking("d", 1, 0)]);
+        bench.publish(1, &["job"]);
+        if !is_connected {
+            bench.leave("d", 1, None);
+        }
+        let message = Publication {
+            ordered: true,
+            retain,
+            ..Publication::default()
+        };
+        for _ in 0..30 {
+            bench.change(|shares, apply| shares.enqueue(SHARE.as_bytes(), &message, None, apply));
+        }
+        bench.join(&taking("l", 1, 1));
+        assert_eq!(
+            (bench.held("l", 1), bench.counts.queued()),
+            (vec!["job".into()], queued)
+        );
+    }
+}
