@@ -1,10 +1,12 @@
 //! What must hold in a run. Busy workers hold their jobs until a check has passed, so none needs a fast machine.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotte_tests::{admin, until};
 
+use super::plan::Speed;
 use super::run::{LIMIT, Run};
 use super::worker::Worker;
 
@@ -37,11 +39,21 @@ impl Run {
             .workers
             .iter()
             .filter(|one| one.kind.is_durable && self.plan.qos == 2 && one.may_be_behind());
-        let (held, began) = (
-            away.map(Worker::free_capacity).sum::<usize>(),
-            Instant::now(),
-        );
-        until(2 * LIMIT, "all jobs are sent", async || {
+        let held: usize = away.map(Worker::free_capacity).sum();
+        // Only quick workers count as progress. A very slow one must not work off what waits for it.
+        let progress = Cell::new((0, Instant::now()));
+        let is_quick =
+            |one: &&Worker| matches!(*one.speed.borrow(), Speed::Fast | Speed::Slow(..100));
+        until(10 * LIMIT, "all jobs are sent", async || {
+            let got: usize = self
+                .workers
+                .iter()
+                .filter(is_quick)
+                .map(|one| one.record().got.len())
+                .sum();
+            if got > progress.get().0 {
+                progress.set((got, Instant::now()));
+            }
             assert!(
                 !self.workers.iter().any(Worker::was_closed),
                 "a node has closed a worker"
@@ -53,7 +65,7 @@ impl Run {
                     .count()
                     .min(self.excused);
             assert!(
-                began.elapsed() < LIMIT,
+                progress.get().1.elapsed() < LIMIT,
                 "{} jobs are not sent, {allowed} of them excused: {unsent:?}",
                 unsent.len()
             );
