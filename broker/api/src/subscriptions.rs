@@ -73,7 +73,7 @@ pub struct Share {
     pub connected: u64,
     /// Members that have a session but are offline.
     pub away: u64,
-    /// Messages that no member has acknowledged.
+    /// Messages that no member has acknowledged. QoS 2 that was sent to a durable member counts in its `backlog` instead.
     pub messages: u64,
     /// How many of `messages` are not assigned to a member.
     pub waiting: u64,
@@ -127,7 +127,7 @@ pub struct Member {
     pub node: Option<String>,
     /// Whether the client is connected.
     pub connected: bool,
-    /// Messages that wait for the client or are in flight, from all its subscriptions. 0 for an offline durable session.
+    /// Messages that wait for the client or are in flight, from all its subscriptions.
     pub backlog: u64,
 }
 

@@ -120,6 +120,9 @@ pub fn shares(shares: &[Share]) -> String {
         let mut members: Vec<String> = first
             .map(|member| match member.connected {
                 true => format!("{} ({})", member.client_id, member.backlog),
+                false if member.backlog > 0 => {
+                    format!("{} (away, {})", member.client_id, member.backlog)
+                }
                 false => format!("{} (away)", member.client_id),
             })
             .collect();

@@ -35,7 +35,28 @@ pub(crate) async fn shares(
     for share in &mut page.items {
         share.full_in_s = estimates.of_share(&share.filter);
     }
+    add_offline_backlogs(&context.shared, &mut page.items).await;
     Json(page)
+}
+
+/// An offline member keeps the QoS 2 jobs that it was sent. Only the group of its session knows them.
+async fn add_offline_backlogs(shared: &Shared, shares: &mut [Share]) {
+    let members = shares.iter_mut().flat_map(|share| &mut share.members);
+    let offline: Vec<&mut Member> = members.filter(|one| one.node.is_none()).collect();
+    let ids = offline.iter().map(|one| one.client_id.clone()).collect();
+    let queues = super::stored_queues::read(shared, ids).await;
+    for (member, queue) in offline.into_iter().zip(queues) {
+        member.backlog = queue.map_or(0, |(_, messages)| messages);
+    }
+    for share in shares {
+        sort_by_backlog(&mut share.members);
+    }
+}
+
+fn sort_by_backlog(members: &mut [Member]) {
+    erased::sort_by_key(members, |member| {
+        Reverse((member.backlog, member.connected))
+    });
 }
 
 /// The queue of one shared subscription, with all its lanes.
@@ -196,9 +217,7 @@ impl Listed for Share {
             (&a.client_id, b.connected).cmp(&(&b.client_id, a.connected))
         });
         members.dedup_by(|next, first| next.client_id == first.client_id);
-        erased::sort_by_key(&mut members, |member| {
-            Reverse((member.backlog, member.connected))
-        });
+        sort_by_backlog(&mut members);
         let mut bytes = 0;
         let listed = members.into_iter().take(MEMBERS_MAX).take_while(|member| {
             let fits = bytes < MEMBER_BYTES_MAX;

@@ -19,25 +19,31 @@ const REPLICAS_WAIT: Duration = Duration::from_secs(1);
 /// with the longest backlog first.
 pub(crate) async fn complete(shared: &Shared, mut readings: Vec<&mut Reading>) {
     readings.retain(|one| one.is_partial && (one.queued > 0 || one.counters.sent > 0));
-    if readings.is_empty() {
-        return;
-    }
     readings.sort_unstable_by_key(|one| Reverse(one.queued));
     let ids = readings
         .iter()
         .map(|one| one.session.client.as_str().to_owned());
-    let query = &StoredQueues(fitting(ids.take(StoredQueues::CLIENTS_MAX)).0);
-    let answers = queries::ask_all_within(shared, query, REPLICAS_WAIT)
-        .await
-        .given;
-    for (at, reading) in readings.into_iter().enumerate() {
-        let replicas = answers.iter().filter_map(|(_, all)| *all.get(at)?);
-        if let Some((overflowed, messages)) = replicas.max() {
+    let queues = read(shared, ids.collect()).await;
+    for (reading, queue) in readings.into_iter().zip(queues) {
+        if let Some((overflowed, messages)) = queue {
             reading.queued = reading.queued.max(messages);
             reading.counters.dropped += overflowed;
             reading.is_partial = false;
         }
     }
+}
+
+/// The dropped and the queued messages of these clients, for as many as fit into one query.
+pub(super) async fn read(shared: &Shared, ids: Vec<String>) -> Vec<Option<(u64, u64)>> {
+    if ids.is_empty() {
+        return Vec::new();
+    }
+    let query = &StoredQueues(fitting(ids.into_iter().take(StoredQueues::CLIENTS_MAX)).0);
+    let answers = queries::ask_all_within(shared, query, REPLICAS_WAIT)
+        .await
+        .given;
+    let of_replicas = |at: usize| answers.iter().filter_map(|(_, all)| *all.get(at)?).max();
+    (0..query.0.len()).map(of_replicas).collect()
 }
 
 /// Asks a node what its replicas know about the queues of these clients.

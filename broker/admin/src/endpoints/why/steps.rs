@@ -394,19 +394,19 @@ impl<'a> Case<'a> {
         let (client, window) = (&held.client, held.client.inflight);
         match (client.waits_for, held.is_stuck) {
             (Some(WaitsFor::Socket), true) => found.stop(
-                "the client does not read, reads very slowly, or has lost its network: its socket has been full for a second",
+                "the client does not read, reads very slowly, or has lost its network: its socket has been full for a second or more",
             ),
             (Some(WaitsFor::Socket), false) => {
                 found.warn("its socket is full: the client reads more slowly than messages arrive");
             }
             (Some(WaitsFor::Ack), true) => found.add(
                 if self.qos() == Some(0) { Verdict::Warn } else { Verdict::Stop },
-                format!("the client does not acknowledge: its window of {window} messages has been full for a second, so only QoS 0 is sent"),
+                format!("the client does not acknowledge: its window of {window} messages has been full for a second or more, so only QoS 0 is sent"),
             ),
             (Some(WaitsFor::Ack), false) => found.warn(format!(
                 "its window of {window} messages is full: the client acknowledges more slowly than messages arrive"
             )),
-            (None, true) => found.warn("the oldest message has been unacknowledged for a second; delivery stops when its window is full"),
+            (None, true) => found.warn("the oldest message has been unacknowledged for a second or more; delivery stops when its window is full"),
             (None, false) => found.ok("the connection has room for more messages"),
         }
         if client.inflight > 0 {
