@@ -1,6 +1,7 @@
 //! Property tests with random commands: replicas must survive any committed entry, agree on the result, and snapshot it.
 
 mod churn;
+mod old_logs;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
