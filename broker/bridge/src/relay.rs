@@ -99,7 +99,7 @@ impl<'a> Relay<'a> {
             asking,
             asks_from: Some(Instant::now()),
             echoes,
-            repeats: Repeats::new(shared.cluster()),
+            repeats: Repeats::new(shared, &status.name),
             keep_alive,
             ticks,
             pacer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -319,15 +319,13 @@ impl<'a> Relay<'a> {
             let is_echo =
                 |message: &Publish| echoes.as_mut().is_some_and(|all| all.is_echo(message));
             match packet {
-                Packet::Publish(message)
-                    if way == Way::Out && self.repeats.must_check(&message) =>
-                {
-                    self.repeats.check(message)
+                Packet::Publish(message) if way == Way::Out => {
+                    if let Some(message) = self.repeats.handle_publish(message) {
+                        this.lane.handle_publish(message, is_echo);
+                    }
                 }
                 Packet::Publish(message)
-                    if way == Way::In
-                        && self.asking.has_remote_queue
-                        && this.lane.skips(&message) => {}
+                    if self.asking.has_remote_queue && this.lane.skips(&message) => {}
                 Packet::Publish(message) => this.lane.handle_publish(message, is_echo),
                 Packet::PubRel(release) => this.lane.handle_release(release.packet_id),
                 Packet::PubAck(ack) => other.lane.handle_ack(ack.packet_id, ack.reason),

@@ -1,5 +1,7 @@
 //! Joining and leaving a cluster, draining a node, and shutting it down.
 
+use std::time::Duration;
+
 use flotte_cluster_base::id::NodeId;
 use futures::future::BoxFuture;
 
@@ -10,6 +12,20 @@ impl Cluster {
     /// Joins another cluster, and removes members.
     pub fn membership(&self) -> &Membership {
         &self.runtime.membership
+    }
+
+    /// Tells whether a member is not Up, or has come Up within this time. Outbox messages may then be repeated late.
+    pub fn has_failure_within(&self, time: Duration) -> bool {
+        let since_ms = self
+            .node
+            .meta
+            .time()
+            .now_ms()
+            .saturating_sub(time.as_millis() as u64);
+        let meta = self.node.meta.read();
+        meta.members()
+            .values()
+            .any(|one| !one.up || one.since_ms > since_ms)
     }
 
     pub fn node_name(&self) -> String {

@@ -990,6 +990,9 @@ pub struct RetainedMessage {
     /// The message is a will that was held back. Apply sets it. From feature level 8 on.
     #[prost(bool, tag = "7")]
     pub held_will: bool,
+    /// Since level 10: the reply to its Retain was ORDERED. Apply sets it.
+    #[prost(bool, tag = "8")]
+    pub ordered: bool,
 }
 /// Identifies a message in the outbox of a session group. All keys below `floor` are done.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1103,6 +1106,9 @@ pub mod retain_reply {
         Unmatched = 60,
         /// From the meta group: nothing changed, because the topic has become a device topic.
         Moved = 61,
+        /// Since level 10: stored or deleted, and the publisher retains on this topic both at QoS 0 and at a higher QoS.
+        Ordered = 62,
+        OrderedUnmatched = 63,
     }
     impl Result {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1117,6 +1123,8 @@ pub mod retain_reply {
                 Self::Overtaken => "OVERTAKEN",
                 Self::Unmatched => "UNMATCHED",
                 Self::Moved => "MOVED",
+                Self::Ordered => "ORDERED",
+                Self::OrderedUnmatched => "ORDERED_UNMATCHED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1128,6 +1136,8 @@ pub mod retain_reply {
                 "OVERTAKEN" => Some(Self::Overtaken),
                 "UNMATCHED" => Some(Self::Unmatched),
                 "MOVED" => Some(Self::Moved),
+                "ORDERED" => Some(Self::Ordered),
+                "ORDERED_UNMATCHED" => Some(Self::OrderedUnmatched),
                 _ => None,
             }
         }
@@ -1403,7 +1413,7 @@ pub struct RestoreReply {
 pub struct MetaRecord {
     #[prost(
         oneof = "meta_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31, 60, 61, 62"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 30, 31, 60, 61, 62, 63"
     )]
     pub record: ::core::option::Option<meta_record::Record>,
 }
@@ -1438,6 +1448,8 @@ pub mod meta_record {
         DeviceTopics(super::DeviceTopicsRecord),
         #[prost(message, tag = "62")]
         EndedQueue(super::EndedQueueRecord),
+        #[prost(message, tag = "63")]
+        MixedTopics(super::MixedTopicsRecord),
     }
 }
 /// `$share/NAME/FILTER` had no queue at log index `version` of its home group. `lanes` has the numbers of lanes that its routes had.
@@ -1466,6 +1478,12 @@ pub struct AssemblyRecord {
     pub bytes: u64,
     #[prost(uint64, tag = "5")]
     pub held_bytes: u64,
+}
+/// Since level 10: hashes of a publisher and a topic, the oldest first. The lowest two bits tell what is known about them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MixedTopicsRecord {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FenceRecord {
@@ -2708,7 +2726,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -2755,6 +2773,8 @@ pub mod group_record {
         RetainedKeys(super::OutboxKeysRecord),
         #[prost(message, tag = "62")]
         EndedShare(super::EndedShareRecord),
+        #[prost(message, tag = "63")]
+        MixedTopics(super::MixedTopicsRecord),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.

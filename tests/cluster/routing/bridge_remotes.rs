@@ -359,6 +359,29 @@ async fn a_broker_that_refuses_user_properties_in_connect_is_served_with_5_0() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeat_from_the_next_holder_replaces_no_newer_retained_message() {
+    let messages = [
+        ("a/changed", "old"),
+        ("a/same", "old"),
+        ("a/gone", "old"),
+        ("a/gone", ""),
+        ("a/changed", "new"),
+    ];
+    assert_eq!(flags_of_repeats(&messages, 100).await, [false, true, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeat_keeps_its_retain_flag_if_the_local_store_had_no_room() {
+    let messages = [
+        ("a/changed", "old"),
+        ("a/1", "old"),
+        ("a/2", "old"),
+        ("a/changed", "new"),
+    ];
+    assert_eq!(flags_of_repeats(&messages, 2).await, [false, true, true]);
+}
+
+/// Retains these messages. The remote broker takes "old" only from the next holder. Returns the retain flags of those repeats.
+async fn flags_of_repeats(messages: &[(&str, &str)], retained_max: u32) -> Vec<bool> {
     let (remote, has_moved) = (Launch::new("remote").start(), Arc::new(Mutex::new(false)));
     let takes_all = Arc::clone(&has_moved);
     let habit = move |packet: &Received| match packet.is_publish()
@@ -369,23 +392,24 @@ async fn a_repeat_from_the_next_holder_replaces_no_newer_retained_message() {
         false => Habit::Takes,
     };
     let address = filtered(&remote, Version::V5, habit).await;
-    let mut cluster =
-        Cluster::start_with(|launch| launch.bridge("up", address, &[("topics", "a/#")]));
+    let mut cluster = Cluster::start_with(|launch| {
+        launch
+            .bridge("up", address, &[("topics", "a/#")])
+            .env("FLOTTE_RETAINED__MAX_MESSAGES", retained_max)
+    });
     let holder = wait_up(cluster.nodes[0].admin(), "up")["node"].clone();
     let (mut there, mut sender) = (
         reader(remote.mqtt(), "a/#").await,
-        client(cluster.mqtt(0)).await,
+        cluster.client(0, Version::V311).await,
     );
-    for (topic, payload) in [
-        ("a/changed", "old"),
-        ("a/same", "old"),
-        ("a/changed", "new"),
-    ] {
+    for &(topic, payload) in messages {
         sender
             .publish(publish(topic).qos1(1).retain().payload(payload))
             .await;
     }
-    there.take("new").await;
+    for (_, payload) in messages.iter().filter(|(_, payload)| *payload != "old") {
+        there.take(payload).await;
+    }
     cluster
         .nodes
         .iter_mut()
@@ -394,6 +418,9 @@ async fn a_repeat_from_the_next_holder_replaces_no_newer_retained_message() {
         .kill9();
     *has_moved.lock().unwrap() = true;
     there.patience = START_LIMIT;
-    assert!(!there.take("old").await.retain());
-    assert!(there.take("old").await.retain());
+    let mut flags = Vec::new();
+    for _ in messages.iter().filter(|(_, payload)| *payload == "old") {
+        flags.push(there.take("old").await.retain());
+    }
+    flags
 }

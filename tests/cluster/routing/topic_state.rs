@@ -1,6 +1,7 @@
 //! A will or a retained message gets its place in line once. Neither its QoS nor a repeat changes that place.
 
 use flotte_tests::broker::START_LIMIT;
+use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Cluster, Version, admin, block_on, connect, fresh, props, publish, until, will,
@@ -127,4 +128,90 @@ fn the_repeat_of_a_retained_message_does_not_follow_the_replay_of_a_newer_one() 
             assert_eq!(Vec::from_iter(last.values()), [b"new"; 16]);
         });
     }
+}
+
+#[test]
+fn the_retained_messages_of_a_client_keep_their_order_when_their_qos_changes() {
+    block_on(async {
+        let cluster = Cluster::start_with(|launch| steady(launch).device_topics("own/{client}"));
+        for prefix in ["own", "any"] {
+            for (first, levels) in [("a", [1, 0, 0, 1]), ("", [2, 0, 1, 0]), ("a", [0, 1, 0, 0])] {
+                for reconnects in [false, true] {
+                    retain_in_order(&cluster, prefix, first, levels, reconnects).await;
+                }
+            }
+        }
+    });
+}
+
+async fn retain_in_order(
+    cluster: &Cluster,
+    prefix: &str,
+    first: &str,
+    levels: [u8; 4],
+    reconnects: bool,
+) {
+    let id = fresh("d");
+    let (topic, mut readers) = (format!("{prefix}/{id}"), Vec::new());
+    for expiry_s in [0, 60] {
+        for filter in [topic.clone(), format!("$share/{expiry_s}/{topic}")] {
+            readers.push(reader(cluster, &filter, expiry_s, 1).await);
+        }
+    }
+    let mut device = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
+    device
+        .publish(publish(&topic).qos1(1).payload("busy"))
+        .await;
+    let mut open = Vec::new();
+    for reader in &mut readers {
+        open.push(reader.recv_publish().await);
+    }
+    let payloads = [first, "b", "c", "d"];
+    for (payload, qos) in payloads.into_iter().zip(levels) {
+        if reconnects {
+            device.fence().await;
+            device.leave().await;
+            device = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
+        }
+        device
+            .publish(publish(&topic).qos_bits(qos, 1).retain().payload(payload))
+            .await;
+    }
+    // P9: this must not pass the retained messages of its QoS.
+    device.publish(publish(&topic).payload("plain")).await;
+    device.fence().await;
+    for (mut reader, busy) in readers.into_iter().zip(open) {
+        reader.acknowledge(&busy).await;
+        for payload in payloads.into_iter().chain(["plain"]) {
+            reader.take(payload).await;
+        }
+    }
+}
+
+#[test]
+fn a_will_follows_the_last_retained_message_of_its_connection() {
+    on_shared(async |cluster| {
+        for (will_qos, qos) in [(0, 1), (1, 0)] {
+            let topic = fresh("state");
+            let mut readers = [
+                reader(cluster, &topic, 0, 1).await,
+                reader(cluster, &topic, 60, 1).await,
+            ];
+            let mut witness = reader(cluster, &topic, 0, 99).await;
+            let hello = connect(&topic).will(will(&topic, "offline").qos(will_qos).retain());
+            let mut device = Client::connect(cluster.mqtt(1), Version::V5, hello).await;
+            for _ in 0..20 {
+                device
+                    .publish(publish(&topic).qos_bits(qos, 1).retain().payload("online"))
+                    .await;
+            }
+            device.fence().await;
+            device.cut();
+            for reader in std::iter::once(&mut witness).chain(&mut readers) {
+                for payload in ["online"; 20].into_iter().chain(["offline"]) {
+                    reader.take(payload).await;
+                }
+            }
+        }
+    });
 }

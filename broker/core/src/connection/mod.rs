@@ -54,6 +54,7 @@ use events::label_of;
 use input::Input;
 use pacing::Pacing;
 use publish::full_disk::DiskCheck;
+use publish::ordered::{OrderedTopics, TopicHash};
 use publish::throttle::Throttle;
 use publish::unflushed::Unflushed;
 use publish::wait_queue::WaitQueue;
@@ -108,7 +109,8 @@ pub struct Connection {
     rare: Option<Box<Rare>>,
     /// The keep-alive timeout; 0 disables it.
     keep_alive_ms: u32,
-    will_topic: will::OrderedTopic,
+    /// The first topic whose publishes are ordered.
+    ordered_topic: Option<TopicHash>,
     version: Version,
     max_qos: QoS,
     /// The socket was full at the last write.
@@ -132,6 +134,7 @@ struct Rare {
     unflushed: Unflushed,
     /// An ordered QoS 0 message has gone to one of them. No acknowledgement tells when it is there.
     has_ordered_qos0: bool,
+    ordered_topics: Option<Box<OrderedTopics>>,
     /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
     /// Set while the client needs more than its smallest window.
@@ -341,7 +344,7 @@ impl Connection {
             && requests.is_idle()
         {
             let mut output = self.session.output().lock();
-            if requests.is_over(&mut output) {
+            if requests.is_over(&mut output, self.worker.shared.cluster()) {
                 output.forget_replays();
                 drop(output);
                 self.requests = None;

@@ -1,8 +1,5 @@
 //! Checks a client's will against the configuration, and gives it the form in which the cluster stores it.
 
-use std::hash::BuildHasher as _;
-use std::num::NonZeroU32;
-
 use std::net::IpAddr;
 
 use bytes::{Bytes, BytesMut};
@@ -12,7 +9,6 @@ use flotte_config::listener::Config as Listener;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{QoS, packet};
-use foldhash::quality::FixedState;
 
 use super::handshake::admit::Denied;
 use super::publish;
@@ -73,28 +69,6 @@ pub(super) fn checked(
         return Err(Refusal::Will.into());
     }
     Ok((topic, will))
-}
-
-/// The hash of the will's topic, if the publishes on it are ordered. It holds for the whole connection, so that the messages of one
-/// topic never take two ways. Another topic with the same hash only takes the slower way.
-#[derive(Clone, Copy)]
-pub(super) struct OrderedTopic(Option<NonZeroU32>);
-
-impl OrderedTopic {
-    pub(super) fn of(shared: &Shared, will: Option<&OutboxMessage>) -> Self {
-        let will = will.filter(|will| crate::outbox::is_ordered(shared, will.qos));
-        OrderedTopic(will.map(|will| Self::hash(&will.topic)))
-    }
-
-    #[inline]
-    pub(super) fn is(self, topic: &TopicName) -> bool {
-        self.0
-            .is_some_and(|own| own == Self::hash(topic.as_str().as_bytes()))
-    }
-
-    fn hash(topic: &[u8]) -> NonZeroU32 {
-        NonZeroU32::MIN | FixedState::default().hash_one(topic) as u32
-    }
 }
 
 /// Adds the author to a will, because the ACL checks the will again when it is published.

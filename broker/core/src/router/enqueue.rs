@@ -78,7 +78,7 @@ impl Router {
         matched: &Matched,
         completion: Option<&'a Arc<Completion>>,
     ) -> Option<&'a Arc<Completion>> {
-        let completion = completion.filter(|_| matched.is_stored(message.qos))?;
+        let completion = completion.filter(|_| matched.is_stored(message.route_qos()))?;
         // A message with a key always waits for all groups, because a group drops a message whose key is marked done.
         let is_early =
             message.dedup_key.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;

@@ -96,6 +96,12 @@ impl Router {
             .message
             .as_ref()
             .map_or(0, |stored| stored.retain_index());
+        if index == 0 && stage == Stage::Repeated && delivery.retain {
+            stored
+                .unstored_repeats
+                .lock()
+                .push(delivery.message.topic.compact());
+        }
         let topic = delivery.message.topic.as_str();
         if index != 0 && stage == Stage::New && !output.comes_live(index, topic) {
             // The client already received this message, or a newer one, in a replay.

@@ -56,7 +56,15 @@ impl Deref for Outgoing {
 impl Outgoing {
     /// Takes the outcome of a Retain command that has stored or deleted the message.
     pub fn handle_retained(&mut self, index: u64, result: RetainResult) {
-        (self.retain_index, self.skips_owner) = (index, result == RetainResult::Unmatched);
+        self.retain_index = index;
+        self.skips_owner = matches!(
+            result,
+            RetainResult::Unmatched | RetainResult::OrderedUnmatched
+        );
+        self.content.is_ordered |= matches!(
+            result,
+            RetainResult::Ordered | RetainResult::OrderedUnmatched
+        );
     }
 
     /// A copy that pins no read buffer, and for which no replay waits.

@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use flotte_cluster::handle::ForwardWaiter;
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::link::{Lane, Pushed};
@@ -12,8 +12,11 @@ use flotte_cluster::wire::{Forward, Origin};
 use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
 use flotte_mqtt::{QoS, Version, codec};
+use futures::future::{BoxFuture, FutureExt};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
-use super::completion::{Completion, RetainedWaiter};
+use super::completion::{AckTarget, Completion, RetainedWaiter};
 use super::matched::{Matched, leave_to_group};
 use super::subscriptions::Target;
 use super::{Outgoing, Router};
@@ -120,6 +123,33 @@ impl Router {
             }
         }
         outcome
+    }
+
+    /// Resolves when the nodes of the subscribers have the earlier messages of this publisher and topic, or are gone. Returns `None`
+    /// if no session group would take the message, because then it cannot pass them.
+    pub fn flush_links(&self, message: &Outgoing) -> Option<BoxFuture<'static, ()>> {
+        let matched = self.matched(&message.topic, &message.publisher);
+        matched.is_stored(QoS::AtLeastOnce).then_some(())?;
+        let (task, flushed) = oneshot::channel();
+        let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
+        // It has no receiver.
+        let empty = Forward {
+            payload: Bytes::new(),
+            all: false,
+            origin: None,
+            trace: None,
+            ..message.forward(now_ms())
+        };
+        let members = matched.shares.iter().flat_map(|share| &share.members);
+        let nodes = members
+            .map(|(node, _)| node)
+            .chain(&matched.nodes)
+            .chain(&matched.qos0_nodes);
+        for node in nodes.filter(|node| node.node != self.cluster().node_id()) {
+            self.push(*node, empty.clone(), Some(waiting(&completion)));
+        }
+        completion.done();
+        Some(flushed.map(drop).boxed())
     }
 
     /// Shows a message that this node routes to the traces and live views.

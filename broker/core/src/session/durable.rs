@@ -10,7 +10,7 @@ use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::{Fate, OutboxKey};
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Delivery, DropReason, IdBlock, Settled, Stage, Ticket};
-use flotte_mqtt::topic::SubscriptionFilter;
+use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use flotte_mqtt::{PacketId, QoS};
 use parking_lot::Mutex;
 
@@ -30,6 +30,8 @@ pub struct Durable {
     caught_up: Mutex<(u64, u64)>,
     /// A task checks whether an open message blocks the queue.
     pub(crate) is_block_watched: AtomicBool,
+    /// The window of the previous connection bounds it.
+    pub(crate) unstored_repeats: Mutex<Vec<TopicName>>,
     /// The packet ids of each shared subscription.
     id_blocks: Mutex<BTreeMap<SubscriptionFilter, IdBlock>>,
 }
@@ -49,6 +51,7 @@ impl Durable {
             overflows_seen: AtomicU64::new(0),
             caught_up: Mutex::default(),
             is_block_watched: AtomicBool::new(false),
+            unstored_repeats: Mutex::default(),
             id_blocks: Mutex::default(),
         }
     }
@@ -128,9 +131,26 @@ impl Durable {
     /// Tells whether the queue has unread copies from before this connection, or from before the last catch-up.
     pub fn has_unread(&self, output: &Output) -> bool {
         let next = output.next_stored();
-        let end = self.caught_up.lock().1.max(self.session.waited_end());
         // The last messages may already be settled, so `next` may never reach the end.
-        next < end && !self.session.is_empty_from(next)
+        next < self.known_end() && !self.session.is_empty_from(next)
+    }
+
+    /// The same for copies that are not sent yet.
+    pub fn has_unsent(&self, output: &Output) -> bool {
+        self.has_unread(output)
+            || output.stored_sent_end() < output.next_stored().min(self.known_end())
+    }
+
+    fn known_end(&self) -> u64 {
+        self.caught_up.lock().1.max(self.session.waited_end())
+    }
+
+    /// Tells whether this connection has repeated a copy on this topic that the retained store may have refused.
+    pub fn has_unstored_repeat(&self, topic: &str) -> bool {
+        self.unstored_repeats
+            .lock()
+            .iter()
+            .any(|one| one.as_str() == topic)
     }
 
     /// Reports the outcome of copies to the cluster.

@@ -26,7 +26,8 @@ pub struct Message {
     /// The publisher's QoS. Each delivery has its own QoS.
     pub qos: QoS,
     pub retain: bool,
-    /// A will of QoS 1 or 2, or a publish on the topic of such a will. These keep their order, whatever their QoS is.
+    /// It keeps its place in line, whatever its QoS is. That holds for a will of QoS 1 or 2, for a publish on the topic of such a will,
+    /// and for one on a topic on which its client retains at a changing QoS.
     pub is_ordered: bool,
     pub publisher: ClientId,
     /// The expiry time, on the clock of `now_ms`.
@@ -34,6 +35,11 @@ pub struct Message {
 }
 
 impl Message {
+    /// Whether it may set the state of its topic, so that its place among messages of another QoS matters.
+    pub(super) fn is_state(&self) -> bool {
+        self.is_ordered || self.retain
+    }
+
     /// The QoS that selects the way through the cluster. An ordered message of QoS 0 takes the way of QoS 1.
     #[inline]
     pub fn route_qos(&self) -> QoS {

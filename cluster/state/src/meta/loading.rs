@@ -68,6 +68,7 @@ impl RetainedSet {
             publisher: one.publisher,
             expires_at_ms: one.expires_at_ms,
             held_will: false,
+            ordered: false,
         };
         let retained = Retained::new(&message, RETAINED_INDEX, one.since_ms.min(now_ms))?;
         let mut reply = RestoreReply::default();

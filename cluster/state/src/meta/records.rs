@@ -132,6 +132,7 @@ impl MetaState {
         records.extend(placement.map(|(group, assigned)| R::Placement(assigned.record(*group))));
         records.extend(self.ledger.records().map(R::Proposer));
         records.extend(self.outbox_keys.records().map(R::OutboxKeys));
+        records.extend(self.mixed_topics.record().map(R::MixedTopics));
         records.extend(self.bans.records().map(R::Ban));
         records.extend(self.devices.record().map(R::DeviceTopics));
         records.extend(self.ended_queues.records().map(R::EndedQueue));
@@ -174,6 +175,7 @@ impl MetaState {
                     .insert(GroupId(placement.group), placement.into());
             }
             R::Proposer(record) => self.ledger.restore(record),
+            R::MixedTopics(record) => self.mixed_topics.restore(&record),
             R::OutboxKeys(record) => self.outbox_keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
             R::DeviceTopics(record) => {

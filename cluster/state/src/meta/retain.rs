@@ -10,6 +10,7 @@ use flotte_proto::{
 use prost::Message;
 
 use super::commands::parse_topic;
+use super::mixed_topics::MixedTopics;
 use super::retained::{Retained, RetainedLimits};
 use super::retained_room::retained_memory;
 use super::state::MetaState;
@@ -86,18 +87,24 @@ impl MetaState {
             return Ok(reply(retain_reply::Result::Overtaken));
         }
         message.held_will = retain.ended_index > 0;
+        let is_mixed = self.level >= FeatureLevel::ORDERED_MESSAGES
+            && self
+                .mixed_topics
+                .handle_retain(&message, self.retained.tree().get(&topic));
+        message.ordered = is_mixed;
         let index = self.index * u64::from(self.level >= FeatureLevel::STABLE_VERSIONS);
         if let Some(key) = retain.outbox_key.take()
             && !self.outbox_keys.insert_at(&key, index)
         {
             let stored = RetainReply {
+                result: MixedTopics::outcome(retain_reply::Result::Stored, is_mixed).into(),
                 first_index: self.outbox_keys.index_of(&key),
                 ..RetainReply::default()
             };
             return Ok(stored.encode_to_vec().into());
         }
         Ok(reply(if assembled {
-            self.store_retained(&topic, message, &retain)
+            MixedTopics::outcome(self.store_retained(&topic, message, &retain), is_mixed)
         } else {
             self.refuse_retained(&topic, &retain)
         }))

@@ -44,8 +44,9 @@ const TOPIC_AT: usize = 28;
 const PUBLISHER_AT: usize = 30;
 const QOS_AT: usize = 32;
 const HEAD: usize = 33;
-/// The bit of the QoS byte that marks a will that was held back.
+/// The bits of the QoS byte that mark a will that was held back, and an ordered message.
 const HELD_WILL: u8 = 0x80;
+const ORDERED: u8 = 0x40;
 
 impl Retained {
     /// Packs a message with the meta index and state time of its entry. Returns `None` if a field is too large for MQTT.
@@ -69,7 +70,7 @@ impl Retained {
         bytes.extend_from_slice(&properties.to_le_bytes());
         bytes.extend_from_slice(&topic.to_le_bytes());
         bytes.extend_from_slice(&publisher.to_le_bytes());
-        let mark = if message.held_will { HELD_WILL } else { 0 };
+        let mark = HELD_WILL * u8::from(message.held_will) + ORDERED * u8::from(message.ordered);
         bytes.push(u8::try_from(message.qos).ok()? | mark);
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         Some(Retained(match apart {
@@ -97,12 +98,17 @@ impl Retained {
     }
 
     pub fn qos(&self) -> u32 {
-        u32::from(self.piece()[QOS_AT] & !HELD_WILL)
+        u32::from(self.piece()[QOS_AT] & !(HELD_WILL | ORDERED))
     }
 
     /// Tells whether the message is a will that was held back.
     pub fn is_held_will(&self) -> bool {
         self.piece()[QOS_AT] & HELD_WILL != 0
+    }
+
+    /// Tells whether its publisher retains on this topic both at QoS 0 and higher.
+    pub fn is_ordered(&self) -> bool {
+        self.piece()[QOS_AT] & ORDERED != 0
     }
 
     pub fn topic(&self) -> &[u8] {
@@ -150,6 +156,7 @@ impl Retained {
             publisher,
             expires_at_ms: self.expires_at_ms(),
             held_will: self.is_held_will(),
+            ordered: self.is_ordered(),
         }
     }
 
@@ -428,6 +435,7 @@ mod tests {
             publisher: Bytes::from_static(b"device"),
             expires_at_ms: 30,
             held_will: false,
+            ordered: false,
         };
         let retained = Retained::new(&message, 7, 10).unwrap();
         assert_eq!(retained.message(), message);
@@ -452,6 +460,7 @@ mod tests {
             publisher: Bytes::from_static(b"device"),
             expires_at_ms: 30,
             held_will: false,
+            ordered: false,
         };
         let retained = Retained::new(&message, 7, 10).unwrap();
         assert!(retained.is_large());

@@ -14,6 +14,7 @@ use super::bans::Bans;
 use super::commands::read_command;
 use super::device_topics::DevicePatterns;
 use super::ended_queues::EndedQueues;
+use super::mixed_topics::MixedTopics;
 use super::placement::ReplicaSet;
 use super::records::Restoring;
 use super::retained::RetainedSet;
@@ -79,6 +80,7 @@ pub struct MetaState {
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of outbox messages that were retained, or rejected for lack of capacity.
     pub(super) outbox_keys: OutboxKeys,
+    pub(super) mixed_topics: MixedTopics,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     /// How far the restore of a backup is.

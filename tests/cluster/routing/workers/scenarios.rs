@@ -1,10 +1,14 @@
 //! Fixed plans for the combinations that are hardest to get right.
 
-use flotte_tests::{Version, block_on, fresh, publish, unsubscribe, until};
+use std::time::Instant;
+
+use flotte_tests::wire::prop;
+use flotte_tests::{Version, block_on, connect, fresh, props, publish, unsubscribe, until};
 
 use super::plan::{Kind, Plan, Speed};
 use super::run::{LIMIT, Run};
-use crate::common::{durable, on_shared, reconnect};
+use crate::backup::leave_session;
+use crate::common::{ctl, durable, on_shared, reconnect};
 
 const PLAN: Plan = Plan {
     nodes: 1,
@@ -185,6 +189,74 @@ fn the_last_member_gets_the_qos_2_job_that_it_publishes_before_it_unsubscribes()
             member.send(publish(&topic).qos2(1)).await;
             member.send(unsubscribe(2).from(&filter)).await;
             while !member.next().await.is_publish() {}
+        }
+    });
+}
+
+#[test]
+fn a_worker_that_stays_behind_on_another_subscription_still_gets_jobs() {
+    on_shared(async |cluster| {
+        for (expiry_s, qos) in [(0, 1), (0, 2), (60, 1), (60, 2)] {
+            let (own, jobs) = (fresh("own"), fresh("jobs"));
+            let filter = format!("$share/g/{jobs}");
+            leave_session(&cluster.nodes[0], &jobs, &filter, qos).await;
+            let limits = props()
+                .u16(prop::RECEIVE_MAXIMUM, 1)
+                .u32(prop::SESSION_EXPIRY, expiry_s);
+            let mut worker =
+                reconnect(cluster.mqtt(0), Version::V5, connect(&own).props(limits)).await;
+            worker.subscribe(&own, 1).await;
+            worker.subscribe(&filter, qos).await;
+            let mut sender = cluster.client(1, Version::V5).await;
+            for _ in 0..20 {
+                sender.publish(publish(&own).qos1(1)).await;
+            }
+            let mut open = worker.recv_publish().await;
+            for job in ["a", "b", "c"] {
+                sender
+                    .publish(publish(&jobs).qos_bits(qos, 1).payload(job))
+                    .await;
+            }
+            let (began, mut got) = (Instant::now(), Vec::new());
+            while got.len() < 3 {
+                assert!(
+                    began.elapsed() < LIMIT,
+                    "expiry {expiry_s}, QoS {qos}: {got:?}"
+                );
+                sender.publish(publish(&own).qos1(1)).await;
+                worker.acknowledge(&open).await;
+                open = worker.recv_publish().await;
+                got.extend(open.payload());
+            }
+            assert_eq!(got, b"abc");
+        }
+    });
+}
+
+#[test]
+fn ctl_shows_the_qos_2_jobs_that_an_offline_worker_holds() {
+    block_on(async {
+        let mut run = Run::start(
+            Plan {
+                nodes: 4,
+                qos: 2,
+                ..PLAN
+            },
+            None,
+        )
+        .await;
+        run.add(USUAL, Speed::Hung, 0).await;
+        run.publish(2).await;
+        await_open(&run, 16).await;
+        run.workers[0].cut().await;
+        for node in &run.cluster.nodes {
+            let shows = async || {
+                ctl(node.admin(), &["shares"])
+                    .0
+                    .contains("worker-0 (away, 16), anchor (away)")
+                    .then_some(())
+            };
+            until(LIMIT, "the jobs show", shows).await;
         }
     });
 }

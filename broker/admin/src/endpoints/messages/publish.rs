@@ -178,6 +178,7 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
     let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
     // Only the group of a device topic knows whether anybody subscribes.
     let is_awaited = is_reliable
+        || message.is_ordered
         || cluster
             .device_topics()
             .owner_of(message.topic.as_str())

@@ -450,7 +450,7 @@ impl Arrival {
             // [MQTT-3.1.2-22]. The gateway watches its own clients, which may sleep for longer.
             keep_alive_ms: u32::from(admitted.keep_alive_s)
                 * if listener.is_sn() { 0 } else { 1_500 },
-            will_topic: super::will::OrderedTopic::of(&shared, admitted.will.as_ref()),
+            ordered_topic: super::TopicHash::of_will(&shared, admitted.will.as_ref()),
             unleased_since: Since::NEVER,
             input,
             matches: Default::default(),

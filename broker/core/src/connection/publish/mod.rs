@@ -3,6 +3,7 @@
 mod acks;
 mod durable_qos2;
 pub(super) mod full_disk;
+pub(super) mod ordered;
 pub(super) mod orphaned;
 mod sparkplug;
 pub(super) mod throttle;
@@ -194,9 +195,7 @@ impl Connection {
         let expiry = publish.properties.message_expiry();
         Outgoing {
             content: Message {
-                // QoS 0 must neither stop for a full disk, nor fill it further.
-                is_ordered: self.will_topic.is(&topic)
-                    && !self.worker.shared.cluster().has_full_disks(),
+                is_ordered: self.is_ordered(&topic),
                 topic,
                 properties: without_expiry(&publish),
                 payload: publish.payload,
@@ -269,6 +268,13 @@ impl Connection {
         while let Some(mut waiting) = self.waiting.pop_routable() {
             match waiting.settle(self.version) {
                 Verdict::Route => drop(self.route(waiting.message, waiting.ticket)),
+                Verdict::Order => {
+                    self.add_ordered(&waiting.message.topic);
+                    let router = &self.worker.shared.router;
+                    let flush =
+                        (self.session.received() > 1).then(|| router.flush_links(&waiting.message));
+                    self.waiting.begin_order(waiting, flush.flatten());
+                }
                 Verdict::Skip => self.complete(waiting.ticket, ReasonCode::Success),
                 Verdict::RefusedAgain => self.complete(waiting.ticket, ReasonCode::QuotaExceeded),
                 Verdict::Refused => {

@@ -137,10 +137,14 @@ impl Worker {
                 if router.obstacle(message, &matched).is_some() {
                     return queue.leave_to_outbox();
                 }
-                groups.add(Unflushed::of(&matched, message.qos));
+                groups.add(Unflushed::of(&matched, message.route_qos()));
                 let outcome = router.route(message, &matched, None);
                 span.end(Outcome::of_routing(outcome.matched));
                 flush_dirty(self.shared.cluster().lease());
+            }
+            Verdict::Order => {
+                let flush = self.shared.router.flush_links(&waiting.message);
+                queue.begin_order(waiting, flush);
             }
             Verdict::Skip | Verdict::RefusedAgain => {}
             Verdict::Refused | Verdict::Failed(_) => {

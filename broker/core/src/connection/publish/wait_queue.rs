@@ -40,11 +40,15 @@ pub struct Waiting {
     pub(super) record: Option<Kind>,
     /// Set by [`WaitQueue::hold_back`].
     pub(super) obstacle: Option<BoxFuture<'static, ()>>,
+    /// Set by [`WaitQueue::begin_order`].
+    pub(super) flush: Option<BoxFuture<'static, ()>>,
 }
 
 /// The outcome for a publish whose wait is over.
 pub(super) enum Verdict {
     Route,
+    /// The topic is ordered from this message on: see [`WaitQueue::begin_order`].
+    Order,
     /// The message is not routed: it is a duplicate, or the record of a Sparkplug death.
     Skip,
     /// The publish is rejected with a reason code.
@@ -67,6 +71,7 @@ impl Waiting {
             stored: None,
             record: None,
             obstacle: None,
+            flush: None,
         }
     }
 
@@ -80,9 +85,12 @@ impl Waiting {
             || matches!(self.record, Some(Kind::NodeBirth | Kind::NodeDeath))
     }
 
-    /// Tells whether a commit or an obstacle is still pending.
+    /// Tells whether a commit, an obstacle or a flush is still pending.
     pub(super) fn waits(&self) -> bool {
-        self.retain.is_some() || self.qos2_commit.is_some() || self.obstacle.is_some()
+        self.retain.is_some()
+            || self.qos2_commit.is_some()
+            || self.obstacle.is_some()
+            || self.flush.is_some()
     }
 
     /// Stores the result of the QoS 2 commit.
@@ -99,6 +107,16 @@ impl Waiting {
 
     /// Decides from the commit results what happens to the message.
     pub(super) fn settle(&mut self, version: Version) -> Verdict {
+        if matches!(
+            self.retained,
+            Some(Ok((
+                _,
+                RetainResult::Ordered | RetainResult::OrderedUnmatched
+            )))
+        ) && !self.message.is_ordered
+        {
+            return Verdict::Order;
+        }
         match self.retained.take() {
             None => {}
             Some(Ok((_, RetainResult::Quota))) => {
@@ -240,6 +258,16 @@ impl WaitQueue {
         self.0.get_or_insert_default().publishes.push_front(waiting);
     }
 
+    /// Puts a publish back at the front, and marks all on its topic as ordered. It waits for `flush`, because earlier QoS 0 messages
+    /// have taken the direct way.
+    pub(super) fn begin_order(&mut self, first: Waiting, flush: Option<BoxFuture<'static, ()>>) {
+        let (topic, queue) = (first.message.topic.clone(), self.0.get_or_insert_default());
+        queue.publishes.push_front(Waiting { flush, ..first });
+        for one in &mut queue.publishes {
+            one.message.content.is_ordered |= one.message.topic == topic;
+        }
+    }
+
     pub(super) fn is_held_back(&self) -> bool {
         let first = self.publishes().next();
         first.is_some_and(|first| first.obstacle.is_some())
@@ -266,9 +294,11 @@ impl WaitQueue {
             first.qos2_commit = None;
             first.handle_committed(committed);
         }
-        if let Some(obstacle) = &mut first.obstacle {
-            ready!(obstacle.poll_unpin(cx));
-            first.obstacle = None;
+        for wait in [&mut first.flush, &mut first.obstacle] {
+            if let Some(future) = wait {
+                ready!(future.poll_unpin(cx));
+                *wait = None;
+            }
         }
         Poll::Ready(())
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use flotte_cluster::handle::Refused;
+use flotte_cluster::handle::{Cluster, Refused};
 use flotte_mqtt::reason::ReasonCode;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -21,7 +21,8 @@ use crate::session::Output;
 
 /// Reading pauses at this many unanswered requests.
 const REQUESTS_MAX: usize = 64;
-/// How long after a replay its messages may still arrive live. Publishers need far less time, unless links are full.
+/// How long after a replay its messages may still arrive live. Publishers need far less time, unless links are full. It
+/// begins again while a node is down, because an outbox may wait for that node before it repeats an older message.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Sends the answer to a request, and resolves to the replays that follow it.
@@ -114,7 +115,11 @@ impl Requests {
     }
 
     /// Call when idle. Tells whether this state can be freed. It is needed while replayed messages may still arrive live.
-    pub(in crate::connection) fn is_over(&mut self, output: &mut Output) -> bool {
+    pub(in crate::connection) fn is_over(
+        &mut self,
+        output: &mut Output,
+        cluster: &Cluster,
+    ) -> bool {
         let may_come = output.replays_done();
         if self.finishing.is_some() {
             return false;
@@ -124,7 +129,10 @@ impl Requests {
         }
         let lingering = self
             .lingering
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER.max(cluster.barrier_max()))));
+        if lingering.is_elapsed() && cluster.has_failure_within(LINGER) {
+            lingering.set(tokio::time::sleep(LINGER));
+        }
         lingering.is_elapsed()
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Way, Window};
+use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Turns, Way, Window};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::Fate;
@@ -28,6 +28,7 @@ type LaneKey = (usize, GroupId);
 pub(crate) struct Jobs {
     pub(super) intake: Intake<LaneKey, Assigned>,
     pub(super) members: Vec<Member>,
+    turns: Turns,
     /// The jobs that have moved into the session. The replica that this node reads may not show them yet.
     unseen: VecDeque<Assigned>,
     /// The moved jobs that the session shows. With `least-inflight`, they count in their lanes until the client has completed them.
@@ -193,8 +194,15 @@ impl Router {
         loop {
             let mut window = jobs.window(session, output);
             window.free *= usize::from(!is_behind);
+            if jobs.has_turn(session, output, now) {
+                window = Window {
+                    free: window.free.max(1),
+                    jobs: output.secondary_inflight(),
+                };
+            }
             jobs.has_worked |= window.jobs < std::mem::replace(&mut jobs.open, window.jobs);
             if let Some((key, Job { copy, .. })) = jobs.intake.poll_job(window, now) {
+                jobs.turns.handle_take();
                 let is_ordered = copy
                     .copy
                     .message
@@ -283,6 +291,14 @@ impl Jobs {
         self.members
             .iter()
             .position(|one| address(&one.consumer) == member)
+    }
+
+    /// A turn waits until the previous job is sent, also if that has moved into the session.
+    fn has_turn(&mut self, session: &Session, output: &Output, now_ms: u64) -> bool {
+        let moved_to = session.stored().filter(|_| self.has_moves);
+        self.turns.poll(output.own_progress(), now_ms)
+            && output.is_job_next()
+            && !moved_to.is_some_and(|stored| stored.has_unsent(output))
     }
 
     fn window(&self, session: &Session, output: &Output) -> Window {

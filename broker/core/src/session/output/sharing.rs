@@ -71,6 +71,20 @@ impl Output {
         }
     }
 
+    /// While the client's own messages wait and keep jobs out, returns a number that grows as they are sent.
+    pub fn own_progress(&self) -> Option<u64> {
+        self.outbound.own_progress()
+    }
+
+    pub fn is_job_next(&self) -> bool {
+        self.outbound.is_job_next()
+    }
+
+    /// The first sequence of the durable queue that this connection has not sent.
+    pub fn stored_sent_end(&self) -> u64 {
+        self.outbound.stored_sent_end()
+    }
+
     /// The copies in flight that are not from the session's own queue.
     pub fn secondary_inflight(&self) -> usize {
         self.outbound.secondary_inflight()

@@ -15,6 +15,7 @@ mod pace;
 mod queue;
 mod shared;
 mod stored;
+mod urgent;
 mod window;
 mod withdraw;
 
@@ -274,13 +275,12 @@ impl Outbound {
         if !self.make_room(&delivery, now_ms, tally) {
             return Outcome::Dropped(DropReason::QueueFull);
         }
-        if delivery.message.is_ordered {
-            self.queue.line_up_qos0();
-        }
         let range = self.range_of(&delivery);
         let mut waiting = self.queue.number(range, delivery);
         waiting.stage = stage;
-        let is_next = self.queue.front().is_none() && self.window_allows();
+        let is_next = self.queue.front().is_none()
+            && self.window_allows()
+            && !(waiting.delivery.message.is_ordered && self.queue.has_qos0());
         if is_next && self.has_capacity(dst) && self.is_id_free(&waiting) {
             return self.send_first(waiting, now_ms, dst, tally);
         }
@@ -333,6 +333,7 @@ impl Outbound {
         let Some(waiting) = self.queue.pop() else {
             return false;
         };
+        self.queue.count_sent(&waiting.delivery);
         if self.take_stored(&waiting) {
             self.send_stored(waiting, now_ms, dst, tally);
         } else if waiting.delivery.message.is_expired(now_ms) {
@@ -350,6 +351,7 @@ impl Outbound {
         let Some(delivery) = self.queue.pop_qos0() else {
             return false;
         };
+        self.queue.count_sent(&delivery);
         if delivery.message.is_expired(now_ms) {
             tally.expired += 1;
         } else if let Outcome::Dropped(reason) = send_qos0(link, &delivery, now_ms, dst, tally) {
@@ -394,7 +396,8 @@ impl Outbound {
         front.is_some_and(|first| {
             let needs_no_window =
                 first.delivery.qos == QoS::AtMostOnce && first.delivery.message.is_ordered;
-            needs_no_window || self.window_allows() && self.is_id_free(first)
+            (needs_no_window || self.window_allows() && self.is_id_free(first))
+                && !self.queue.is_behind_qos0(first)
         })
     }
 
@@ -641,6 +644,32 @@ mod tests {
         assert_eq!(bench.written(), ["busy/1", "on/0", "other/0"]);
         bench.puback(1);
         assert_eq!(bench.written(), ["off/2", "back/0"]);
+    }
+
+    #[test]
+    fn an_ordered_copy_passes_only_the_qos0_of_other_topics() {
+        let mut bench = Bench::connected(OutboundConfig::default(), V4);
+        bench.outbound.handle_congested();
+        let topic = TopicName::try_from("other").unwrap();
+        bench.enqueue(of(
+            Message {
+                topic,
+                ..message("x")
+            },
+            0,
+        ));
+        bench.enqueue(copy("a", 0));
+        bench.enqueue(copy("b", 0));
+        bench.enqueue(of(
+            Message {
+                is_ordered: true,
+                ..message("c")
+            },
+            1,
+        ));
+        bench.enqueue(copy("d", 0));
+        let _ = bench.outbound.handle_writable(NOW, &mut bench.dst);
+        assert_eq!(bench.written(), ["a/0", "b/0", "c/1", "x/0", "d/0"]);
     }
 
     #[test]

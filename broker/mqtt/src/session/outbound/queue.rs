@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use super::outcome::{Settled, Stage};
+use super::urgent::Urgent;
 use super::window::IdRange;
 use crate::packet::QoS;
 use crate::session::lazy_box::LazyBox;
@@ -33,9 +34,12 @@ struct Fifos {
     expires_from_ms: u64,
     /// The cluster stores the ordinary copies, so overflow and expiry scans never remove them here.
     is_stored: bool,
-    /// All ordered copies are in one of the two queues. These flags tell which one may have some.
-    has_ordered_reliable: bool,
-    has_ordered_qos0: bool,
+    /// `reliable` may have ordered or retained copies.
+    has_state: bool,
+    /// Set once an ordered copy has found QoS 0 copies waiting.
+    urgent: Option<Box<Urgent>>,
+    /// How many of the client's own copies were sent from both queues.
+    own_sent: u64,
     /// `reliable` may have QoS 0 copies.
     has_lined_up: bool,
 }
@@ -58,6 +62,26 @@ impl Fifos {
         self.bytes += copy.message.held_bytes();
         if let Some(at) = copy.message.expires_at_ms {
             self.expires_from_ms = self.expires_from_ms.min(at);
+        }
+    }
+
+    /// The place for a job of a shared queue. It passes the client's own copies, because no other worker can take it any more. It
+    /// passes no replay of a stored session, which counts its progress in `Secondary` copies.
+    fn job_place(&self) -> usize {
+        if self.is_stored {
+            let last = self
+                .reliable
+                .iter()
+                .rposition(|one| one.range == IdRange::Secondary);
+            return last.map_or(0, |at| at + 1);
+        }
+        self.reliable
+            .partition_point(|one| one.delivery.is_from_share_queue())
+    }
+
+    fn handle_qos0_removal(&mut self, popped: usize) {
+        if let Some(urgent) = &mut self.urgent {
+            urgent.handle_removal(popped, self.qos0.len());
         }
     }
 
@@ -175,28 +199,29 @@ impl Queue {
         }
     }
 
-    /// Whether a QoS 0 copy would overtake an ordered copy that waits for the window.
+    /// Whether an ordered QoS 0 copy could overtake the earlier state of its topic, which waits for the window.
     pub(super) fn must_line_up(&self, copy: &Delivery) -> bool {
-        let is_ahead = |fifos: &Fifos| fifos.has_ordered_reliable && !fifos.reliable.is_empty();
+        let is_ahead = |fifos: &Fifos| fifos.has_state && !fifos.reliable.is_empty();
         copy.message.is_ordered && self.fifos.get().is_some_and(is_ahead)
     }
 
-    /// Call before an ordered QoS 1 or 2 copy is added. The ordered QoS 0 copies then stay ahead of it.
-    pub(super) fn line_up_qos0(&mut self) {
-        let Some(fifos) = self.fifos.get_mut() else {
-            return;
-        };
-        if !std::mem::take(&mut fifos.has_ordered_qos0) {
-            return;
-        }
-        let (ordered, others) = fifos
-            .qos0
-            .drain(..)
-            .partition(|copy| copy.message.is_ordered);
-        fifos.qos0 = others;
-        fifos.qos0_bytes -= held_bytes(&ordered);
-        fifos.bytes -= held_bytes(&ordered);
-        ordered.into_iter().for_each(|copy| self.line_up(copy));
+    /// Whether an ordered copy must still wait for QoS 0 copies that came before it.
+    pub(super) fn is_behind_qos0(&self, waiting: &Waiting) -> bool {
+        let urgent = self.fifos.get().and_then(|fifos| fifos.urgent.as_ref());
+        urgent.is_some_and(|urgent| !urgent.is_empty()) && waiting.delivery.message.is_ordered
+    }
+
+    pub(super) fn job_place(&self) -> usize {
+        self.fifos.get().map_or(0, Fifos::job_place)
+    }
+
+    /// Call when a copy has left the queue to be sent.
+    pub(super) fn count_sent(&mut self, copy: &Delivery) {
+        self.fifos.made().own_sent += u64::from(!copy.is_from_share_queue());
+    }
+
+    pub(super) fn own_sent(&self) -> u64 {
+        self.fifos.get().map_or(0, |fifos| fifos.own_sent)
     }
 
     fn line_up(&mut self, copy: Delivery) {
@@ -221,10 +246,20 @@ impl Queue {
     pub(super) fn push(&mut self, waiting: Waiting) {
         let fifos = self.fifos.made();
         // The cluster keeps the order for a stored session.
-        fifos.has_ordered_reliable &= !fifos.reliable.is_empty();
-        fifos.has_ordered_reliable |= waiting.delivery.message.is_ordered && !fifos.is_stored;
+        fifos.has_state &= !fifos.reliable.is_empty();
+        fifos.has_state |= waiting.delivery.message.is_state() && !fifos.is_stored;
         fifos.add(&waiting.delivery);
-        fifos.reliable.push_back(waiting);
+        if waiting.delivery.message.is_ordered && !fifos.qos0.is_empty() {
+            fifos
+                .urgent
+                .get_or_insert_default()
+                .handle_ordered(&waiting.delivery, &mut fifos.qos0);
+        }
+        if waiting.delivery.is_from_share_queue() {
+            fifos.reliable.insert(fifos.job_place(), waiting);
+        } else {
+            fifos.reliable.push_back(waiting);
+        }
     }
 
     pub(super) fn push_qos0(&mut self, delivery: Delivery) {
@@ -232,7 +267,9 @@ impl Queue {
             return self.line_up(delivery);
         }
         let fifos = self.fifos.made();
-        fifos.has_ordered_qos0 |= delivery.message.is_ordered && !fifos.is_stored;
+        if let Some(urgent) = &mut fifos.urgent {
+            urgent.handle_push(&delivery);
+        }
         fifos.add(&delivery);
         fifos.qos0_bytes += delivery.message.held_bytes();
         fifos.qos0.push_back(delivery);
@@ -251,6 +288,7 @@ impl Queue {
         let delivery = fifos.qos0.pop_front()?;
         fifos.bytes -= delivery.message.held_bytes();
         fifos.qos0_bytes -= delivery.message.held_bytes();
+        fifos.handle_qos0_removal(1);
         shrink(&mut fifos.qos0);
         Some(delivery)
     }
@@ -259,9 +297,10 @@ impl Queue {
     pub(super) fn pop_oldest(&mut self, qos: QoS) -> Option<Delivery> {
         match self.pop_qos0().or_else(|| self.pop_lined_up()) {
             None if qos > QoS::AtMostOnce && !self.is_stored() => {
-                self.front()
-                    .filter(|first| !first.delivery.is_from_share_queue())?;
-                self.pop().map(|waiting| waiting.delivery)
+                let fifos = self.fifos.get_mut()?;
+                let oldest = fifos.reliable.remove(fifos.job_place())?.delivery;
+                fifos.bytes -= oldest.message.held_bytes();
+                Some(oldest)
             }
             oldest => oldest,
         }
@@ -282,6 +321,7 @@ impl Queue {
         };
         let removed = std::mem::take(&mut fifos.qos0);
         fifos.bytes -= std::mem::take(&mut fifos.qos0_bytes);
+        fifos.urgent = None;
         removed.len()
     }
 
@@ -303,6 +343,7 @@ impl Queue {
             is_stored && waiting.range == IdRange::Ordinary || keep(&waiting.delivery)
         });
         fifos.qos0.retain(keep);
+        fifos.handle_qos0_removal(0);
         fifos.qos0_bytes = held_bytes(&fifos.qos0);
         fifos.bytes -= held_bytes(&removed);
         removed

@@ -108,7 +108,7 @@ impl Outbound {
     }
 
     /// The first sequence not sent on this connection.
-    fn stored_sent_end(&self) -> u64 {
+    pub fn stored_sent_end(&self) -> u64 {
         let first = self.queue.first_ordinary();
         first.unwrap_or_else(|| self.next_stored())
     }

@@ -11,7 +11,7 @@ use flotte_proto::{
 
 use super::{Effects, GroupState};
 use crate::group::sessions::parse;
-use crate::meta::{Retained, RetainedSet, is_ordinary_update, parse_topic};
+use crate::meta::{MixedTopics, Retained, RetainedSet, is_ordinary_update, parse_topic};
 
 /// One entry removes at most this many expired messages, so that apply stays fast.
 pub(super) const EXPIRED_MAX: usize = 4_096;
@@ -80,19 +80,25 @@ impl GroupState {
         if message.held_will && self.retained.tree().get(&topic).is_some_and(yields) {
             return None;
         }
+        let is_mixed = self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
+            && self
+                .mixed_topics
+                .handle_retain(&message, self.retained.tree().get(&topic));
+        message.ordered = is_mixed;
         let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.
         if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert_at(&key, index)) {
-            return Some(Outcome::Stored);
+            return Some(MixedTopics::outcome(Outcome::Stored, is_mixed));
         }
         let outcome = self.store_retained(&topic, message, &retain, &command);
         // A later subscriber gets the message by its replay.
         let is_unmatched = outcome != Outcome::Quota && !self.sessions.has_match(topic.as_str());
-        Some(if is_unmatched {
+        let outcome = if is_unmatched {
             Outcome::Unmatched
         } else {
             outcome
-        })
+        };
+        Some(MixedTopics::outcome(outcome, is_mixed))
     }
 
     fn store_retained(

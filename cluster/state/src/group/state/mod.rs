@@ -49,7 +49,7 @@ use crate::backup::gate::Gate;
 use crate::entries;
 use crate::fences::{FENCED_MS, Fences};
 use crate::ledger::{Admission, BatchStream, Ledger, reply_at};
-use crate::meta::{RetainedSet, UnknownEntry};
+use crate::meta::{MixedTopics, RetainedSet, UnknownEntry};
 use crate::outbox_keys::OutboxKeys;
 
 /// Byte budget for outbox messages in a batch's replies; the last may exceed it. Replies are stored as state and sent in one piece.
@@ -104,6 +104,7 @@ pub struct GroupState {
     pub(super) retained: RetainedSet,
     /// Deduplication keys of the outbox messages that were retained.
     pub(super) retained_keys: OutboxKeys,
+    pub(super) mixed_topics: MixedTopics,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     /// How far the restore of a backup is.

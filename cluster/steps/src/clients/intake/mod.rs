@@ -11,10 +11,12 @@ mod lane;
 mod limit;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use lane::Lane;
 pub use lane::{Job, LaneTerms, Report, Way};
 use limit::JobLimit;
+pub use turns::Turns;
 
 /// How long a job waits at a busy connection.
 pub const TICK_MS: u64 = 25;
