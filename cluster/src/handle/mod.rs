@@ -362,6 +362,11 @@ impl Cluster {
         room.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Tells whether the last retained message of a client on a topic was ordered. It does not know device topics.
+    pub fn was_ordered(&self, topic: &TopicName, client: &[u8]) -> bool {
+        self.node.meta.read().was_ordered(topic, client)
+    }
+
     /// Tells whether a will that was held back yields to a retained message in the local replica.
     pub fn will_yields(&self, topic: &TopicName, client: &[u8], ended_index: u64) -> bool {
         ended_index > 0

@@ -177,6 +177,11 @@ async fn retain_in_order(
             .publish(publish(&topic).qos_bits(qos, 1).retain().payload(payload))
             .await;
     }
+    if reconnects && prefix == "any" {
+        device.fence().await;
+        device.leave().await;
+        device = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
+    }
     // P9: this must not pass the retained messages of its QoS.
     device.publish(publish(&topic).payload("plain")).await;
     device.fence().await;

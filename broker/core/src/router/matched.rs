@@ -1,12 +1,13 @@
 //! Matches a topic to its receivers. Each publisher caches its matches, because publishers repeat topics.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use flotte_cluster::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster::meta::{ShareMembers, ShareTarget, TopicOwner};
-use flotte_mqtt::ClientId;
+use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
+use flotte_mqtt::{ClientId, QoS};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -38,6 +39,8 @@ pub struct Matched {
     pub shares: Vec<MatchedShare>,
     /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
+    /// Caches [`Router::follows_ordered`].
+    follows_ordered: OnceLock<bool>,
     /// Set for a device topic. The group of the owner is among `groups`, and the owner's durable session is not in `targets`.
     pub owner: Option<TopicOwner>,
 }
@@ -198,8 +201,21 @@ impl Router {
                 .map(|target| self.matched_share(target, publisher))
                 .collect(),
             is_own,
+            follows_ordered: OnceLock::new(),
             owner,
         }
+    }
+
+    /// Tells whether a plain QoS 0 message must be ordered, because it could pass one from an earlier connection of its client (P9).
+    #[inline]
+    pub fn follows_ordered(&self, message: &Message, matched: &Matched) -> bool {
+        let ask = || {
+            self.cluster
+                .was_ordered(&message.topic, message.publisher.as_bytes())
+        };
+        message.route_qos() == QoS::AtMostOnce
+            && !message.retain
+            && *matched.follows_ordered.get_or_init(ask)
     }
 
     fn matched_share(&self, target: ShareTarget, publisher: &ClientId) -> MatchedShare {
@@ -247,8 +263,6 @@ impl Router {
 
 #[cfg(test)]
 mod tests {
-    use flotte_mqtt::QoS;
-
     use super::*;
     use crate::router::subscriptions::testing::session;
 
@@ -267,6 +281,7 @@ mod tests {
             groups: SmallVec::new(),
             shares: Vec::new(),
             is_own: false,
+            follows_ordered: OnceLock::new(),
             owner: None,
         })
     }

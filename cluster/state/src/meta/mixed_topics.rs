@@ -52,6 +52,16 @@ impl MixedTopics {
         is_mixed
     }
 
+    /// Tells whether the last retained message of a client on a topic was ordered. `stored` is the topic's message.
+    pub fn was_ordered(&self, topic: &[u8], client: &[u8], stored: Option<&Retained>) -> bool {
+        match stored.filter(|stored| stored.publisher() == client) {
+            Some(own) => own.is_ordered(),
+            None => {
+                !self.entries.is_empty() && self.entries.contains(&(hash(topic, client) | MIXED))
+            }
+        }
+    }
+
     /// The outcome that the publisher's node gets.
     pub fn outcome(stored: Outcome, is_mixed: bool) -> Outcome {
         match stored {

@@ -40,6 +40,15 @@ impl MetaState {
         }))
     }
 
+    /// Tells whether the last retained message of a client on a topic was ordered.
+    pub fn was_ordered(&self, topic: &TopicName, client: &[u8]) -> bool {
+        self.mixed_topics.was_ordered(
+            topic.as_str().as_bytes(),
+            client,
+            self.retained.tree().get(topic),
+        )
+    }
+
     /// The number of partial retained messages, and the bytes that they will count against the limits.
     pub fn assembling(&self) -> (usize, u64) {
         (self.assemblies.len(), self.assemblies.bytes())

@@ -268,13 +268,7 @@ impl Connection {
         while let Some(mut waiting) = self.waiting.pop_routable() {
             match waiting.settle(self.version) {
                 Verdict::Route => drop(self.route(waiting.message, waiting.ticket)),
-                Verdict::Order => {
-                    self.add_ordered(&waiting.message.topic);
-                    let router = &self.worker.shared.router;
-                    let flush =
-                        (self.session.received() > 1).then(|| router.flush_links(&waiting.message));
-                    self.waiting.begin_order(waiting, flush.flatten());
-                }
+                Verdict::Order => self.begin_order(waiting),
                 Verdict::Skip => self.complete(waiting.ticket, ReasonCode::Success),
                 Verdict::RefusedAgain => self.complete(waiting.ticket, ReasonCode::QuotaExceeded),
                 Verdict::Refused => {
@@ -301,6 +295,10 @@ impl Connection {
     fn route(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
         let router = &self.worker.shared.router;
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
+        if router.follows_ordered(&message, &matched) {
+            self.begin_order(Waiting::new(message.compact(), ticket));
+            return false;
+        }
         if let Some(obstacle) = router.obstacle(&message, &matched) {
             self.waiting.hold_back(message, ticket, obstacle);
             return false;

@@ -9,6 +9,7 @@ use flotte_cluster::wire::OutboxMessage;
 use flotte_mqtt::topic::TopicName;
 use foldhash::quality::FixedState;
 
+use super::wait_queue::Waiting;
 use crate::connection::Connection;
 use crate::state::Shared;
 
@@ -51,11 +52,16 @@ impl Connection {
         })
     }
 
-    pub(super) fn add_ordered(&mut self, topic: &TopicName) {
-        let hash = TopicHash::of(topic.as_str().as_bytes());
+    /// Orders the topic of the next publish to be routed.
+    #[cold]
+    pub(super) fn begin_order(&mut self, first: Waiting) {
+        let hash = TopicHash::of(first.message.topic.as_str().as_bytes());
         if *self.ordered_topic.get_or_insert(hash) != hash {
             let rare = self.rare.get_or_insert_default();
             rare.ordered_topics.get_or_insert_default().0.insert(hash);
         }
+        let router = &self.worker.shared.router;
+        let flush = (self.session.received() > 1).then(|| router.flush_links(&first.message));
+        self.waiting.begin_order(first, flush.flatten());
     }
 }

@@ -131,9 +131,13 @@ impl Worker {
         };
         match waiting.settle(version) {
             Verdict::Route => {
-                let span = Span::detach(&mut waiting.message.content);
-                let (router, message) = (&self.shared.router, &waiting.message);
+                let (router, message) = (&self.shared.router, &mut waiting.message);
                 let matched = router.matched(&message.topic, &message.publisher);
+                if router.follows_ordered(message, &matched) {
+                    let flush = router.flush_links(message);
+                    return queue.begin_order(waiting, flush);
+                }
+                let span = Span::detach(&mut message.content);
                 if router.obstacle(message, &matched).is_some() {
                     return queue.leave_to_outbox();
                 }
