@@ -4,7 +4,8 @@ use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Version, admin, block_on, connect, fresh, props, publish, until, will,
+    Client, Cluster, Version, admin, block_on, connect, disconnect, fresh, props, publish, until,
+    will,
 };
 
 use crate::common::{durable, on_shared, reconnect};
@@ -217,6 +218,30 @@ fn a_will_follows_the_last_retained_message_of_its_connection() {
                     reader.take(payload).await;
                 }
             }
+        }
+    });
+}
+
+#[test]
+fn a_durable_client_may_change_the_qos_and_disconnect_at_once() {
+    on_shared(async |cluster| {
+        let topic = fresh("state");
+        let mut reader = reader(cluster, &topic, 60, 9).await;
+        let mut device =
+            reconnect(cluster.mqtt(1), Version::V5, durable(Version::V5, &topic)).await;
+        for (payload, qos) in [("a", 0), ("b", 2), ("c", 1)] {
+            device
+                .send(
+                    publish(&topic)
+                        .qos_bits(qos, qos.into())
+                        .retain()
+                        .payload(payload),
+                )
+                .await;
+        }
+        device.send(disconnect()).await;
+        for payload in ["a", "b", "c"] {
+            assert_eq!(reader.recv_publish().await.payload(), payload.as_bytes());
         }
     });
 }

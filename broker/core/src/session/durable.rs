@@ -141,7 +141,8 @@ impl Durable {
             || output.stored_sent_end() < output.next_stored().min(self.known_end())
     }
 
-    fn known_end(&self) -> u64 {
+    /// The end of the queue at the start of this connection, or at the last catch-up.
+    pub fn known_end(&self) -> u64 {
         self.caught_up.lock().1.max(self.session.waited_end())
     }
 

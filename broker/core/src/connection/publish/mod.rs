@@ -257,7 +257,7 @@ impl Connection {
         if resumed {
             // Drop QoS 2 publishes that the cluster cannot deduplicate, because the client will resend them.
             queue.retain(|waiting| {
-                waiting.message.qos < QoS::ExactlyOnce || waiting.qos2_commit.is_some()
+                waiting.message.qos < QoS::ExactlyOnce || waiting.is_stored_qos2()
             });
         }
         self.worker.route_later(queue, self.version)

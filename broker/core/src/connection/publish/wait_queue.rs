@@ -78,11 +78,16 @@ impl Waiting {
     /// Tells whether a later publish could overtake this commit: it is large, or it is retained only after its QoS 2 commit, or
     /// it is an NBIRTH or NDEATH.
     fn is_committed_late(&self) -> bool {
-        let (retain, is_stored_qos2) = (self.message.retain, self.qos2_commit.is_some());
+        let (retain, is_stored_qos2) = (self.message.retain, self.is_stored_qos2());
         let bytes = self.message.payload.len() + self.message.properties.held_bytes();
         retain && is_stored_qos2
             || (retain || is_stored_qos2) && bytes > PART_BYTES
             || matches!(self.record, Some(Kind::NodeBirth | Kind::NodeDeath))
+    }
+
+    /// Tells whether the session group has this QoS 2 publish, or is about to.
+    pub(super) fn is_stored_qos2(&self) -> bool {
+        self.qos2_commit.is_some() || self.stored.is_some()
     }
 
     /// Tells whether a commit, an obstacle or a flush is still pending.

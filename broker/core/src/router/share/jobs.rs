@@ -11,6 +11,7 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::Fate;
 use flotte_config::shared::Strategy;
 use flotte_mqtt::QoS;
+use flotte_mqtt::session::Delivery;
 use tokio::sync::oneshot;
 
 use super::consumer::{Assigned, ShareConsumer};
@@ -37,6 +38,9 @@ pub(crate) struct Jobs {
     pub(crate) is_closed: bool,
     /// The session is durable, and has had a shared subscription at QoS 2.
     has_moves: bool,
+    has_ordered_moves: bool,
+    /// For each moved job that may be unsent, the end of the session's queue when it showed.
+    moved_ends: VecDeque<u64>,
     pub(super) is_ticking: bool,
     /// The jobs of the client at the last look, and whether it has completed one since the lanes last heard of that.
     pub(super) open: usize,
@@ -194,11 +198,11 @@ impl Router {
         loop {
             let mut window = jobs.window(session, output);
             window.free *= usize::from(!is_behind);
-            if jobs.has_turn(session, output, now) {
-                window = Window {
-                    free: window.free.max(1),
-                    jobs: output.secondary_inflight(),
-                };
+            if let Some(turns) = jobs
+                .turns(session, output, now)
+                .filter(|turns| turns.free > window.free)
+            {
+                window = turns;
             }
             jobs.has_worked |= window.jobs < std::mem::replace(&mut jobs.open, window.jobs);
             if let Some((key, Job { copy, .. })) = jobs.intake.poll_job(window, now) {
@@ -209,6 +213,7 @@ impl Router {
                     .as_ref()
                     .is_some_and(|one| one.is_ordered() || one.retain_index() != 0);
                 if copy.send(session, rules.as_deref(), output) {
+                    jobs.has_ordered_moves |= is_ordered;
                     jobs.intake.handle_accepted(key, is_ordered, now);
                 }
                 // A full buffer is no lack of capacity, unless the socket is full too.
@@ -293,12 +298,33 @@ impl Jobs {
             .position(|one| address(&one.consumer) == member)
     }
 
-    /// A turn waits until the previous job is sent, also if that has moved into the session.
-    fn has_turn(&mut self, session: &Session, output: &Output, now_ms: u64) -> bool {
-        let moved_to = session.stored().filter(|_| self.has_moves);
-        self.turns.poll(output.own_progress(), now_ms)
-            && output.is_job_next()
-            && !moved_to.is_some_and(|stored| stored.has_unsent(output))
+    /// The window of a client that is behind on its own messages.
+    fn turns(&mut self, session: &Session, output: &Output, now_ms: u64) -> Option<Window> {
+        while self
+            .moved_ends
+            .pop_front_if(|end| *end <= output.stored_sent_end())
+            .is_some()
+        {}
+        let is_moved = |copy: &Delivery| {
+            let mut shares = self.members.iter().map(|one| one.consumer.member.filter());
+            self.has_moves
+                && copy.qos == QoS::ExactlyOnce
+                && shares.any(|share| share.filter.matches(&copy.message.topic))
+        };
+        let Some(progress) = output.own_progress(is_moved) else {
+            self.turns = Turns::default();
+            return None;
+        };
+        let unsent = output.job_place() + self.moved_ends.len();
+        let jobs = unsent + output.secondary_inflight();
+        let free = self
+            .turns
+            .poll(progress, unsent, now_ms)
+            .min(usize::from(output.window()?).saturating_sub(jobs));
+        // A job must not pass an ordered one in the session. Those of earlier connections may be such.
+        let keeps_order = self.has_ordered_moves || self.has_moves && self.moved_ends.is_empty();
+        let must_wait = free == 0 || keeps_order && session.stored()?.has_unsent(output);
+        (!must_wait).then_some(Window { free, jobs })
     }
 
     fn window(&self, session: &Session, output: &Output) -> Window {
@@ -345,6 +371,7 @@ async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
         for job in jobs.unseen.drain(..count.min(jobs.unseen.len())) {
             jobs.intake.handle_arrived(key_of(&job), now_ms());
             jobs.seen.push_back(job);
+            jobs.moved_ends.push_back(stored.known_end());
         }
         let is_done = jobs.unseen.is_empty();
         drop(output);

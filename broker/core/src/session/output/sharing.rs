@@ -72,12 +72,13 @@ impl Output {
     }
 
     /// While the client's own messages wait and keep jobs out, returns a number that grows as they are sent.
-    pub fn own_progress(&self) -> Option<u64> {
-        self.outbound.own_progress()
+    pub fn own_progress(&self, is_moved: impl Fn(&Delivery) -> bool) -> Option<u64> {
+        self.outbound.own_progress(is_moved)
     }
 
-    pub fn is_job_next(&self) -> bool {
-        self.outbound.is_job_next()
+    /// How many copies would wait before a job of a shared queue.
+    pub fn job_place(&self) -> usize {
+        self.outbound.job_place()
     }
 
     /// The first sequence of the durable queue that this connection has not sent.

@@ -67,16 +67,18 @@ impl Outbound {
         })
     }
 
-    /// While the client's own messages wait and keep jobs out, returns a number that grows as they are sent.
-    pub fn own_progress(&self) -> Option<u64> {
-        let is_behind =
-            self.queue.front().is_some() || self.queue.has_qos0() && self.window_allows();
+    /// While the client's own messages wait and keep jobs out, returns a number that grows as they are sent. `is_moved` tells whether
+    /// a stored copy may be a job, too.
+    pub fn own_progress(&self, is_moved: impl Fn(&Delivery) -> bool) -> Option<u64> {
+        let mut waiting = self.queue.reliable();
+        let is_behind = waiting.any(|copy| !copy.is_from_share_queue() && !is_moved(copy))
+            || self.queue.has_qos0() && self.window_allows();
         is_behind.then(|| self.queue.own_sent())
     }
 
-    /// Whether a job of a shared queue would be the next QoS 1 or 2 copy to be sent.
-    pub fn is_job_next(&self) -> bool {
-        self.queue.job_place() == 0
+    /// How many copies would wait before a job of a shared queue.
+    pub fn job_place(&self) -> usize {
+        self.queue.job_place()
     }
 
     /// The copies in flight that are not from the session's own queue.

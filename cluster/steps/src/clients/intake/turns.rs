@@ -1,32 +1,39 @@
-//! A client that stays behind on its own messages never has capacity. Its jobs then take turns with those messages.
+//! A client that stays behind on its own messages never has capacity. Each of those that is sent then gives a job a *turn*: the job is
+//! taken, although it must wait at the connection.
 
-/// How long the client's own messages come first. A turn lasts as long, so a client that hangs gets none.
+/// How long the client's own messages come first. Turns last as long, so a client that hangs gets none.
 const TURN_MS: u64 = 1_000;
+const DOUBLINGS_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
 pub struct Turns {
     /// Since when own messages wait, and their progress at the last look.
     behind: Option<(u64, u64)>,
+    count: usize,
     until_ms: u64,
 }
 
 impl Turns {
-    /// Tells whether one job may go ahead of the client's own messages. `progress` is `None` if none of them waits, and grows as
-    /// they are sent.
-    pub fn poll(&mut self, progress: Option<u64>, now_ms: u64) -> bool {
-        let Some(progress) = progress else {
-            *self = Turns::default();
-            return false;
-        };
+    /// Returns how many jobs may be taken, beside the `unsent` ones. `progress` grows as own messages are sent. One job may wait at
+    /// first, because other workers may be idle. That number doubles with each second.
+    pub fn poll(&mut self, progress: u64, unsent: usize, now_ms: u64) -> usize {
         let (since_ms, known) = self.behind.get_or_insert((now_ms, progress));
-        if std::mem::replace(known, progress) != progress && now_ms >= *since_ms + TURN_MS {
+        let sent = progress.saturating_sub(std::mem::replace(known, progress));
+        let Some(doublings) = (now_ms.saturating_sub(*since_ms) / TURN_MS).checked_sub(1) else {
+            return 0;
+        };
+        let unsent_max: usize = 1 << doublings.min(DOUBLINGS_MAX);
+        if sent > 0 {
+            self.count = unsent_max.min(self.count + sent as usize);
             self.until_ms = now_ms + TURN_MS;
+        } else if now_ms >= self.until_ms {
+            self.count = 0;
         }
-        now_ms < self.until_ms
+        self.count.min(unsent_max.saturating_sub(unsent))
     }
 
     pub fn handle_take(&mut self) {
-        self.until_ms = 0;
+        self.count = self.count.saturating_sub(1);
     }
 }
 
@@ -37,14 +44,12 @@ mod tests {
     #[test]
     fn a_job_follows_each_own_message_of_a_client_that_stays_behind() {
         let mut turns = Turns::default();
-        assert!(
-            !turns.poll(Some(0), 0) && !turns.poll(Some(1), 999),
-            "a burst"
-        );
-        assert!(turns.poll(Some(2), 1_000) && turns.poll(Some(2), 1_100));
+        assert_eq!([turns.poll(0, 0, 0), turns.poll(5, 0, 999)], [0, 0]);
+        assert_eq!(turns.poll(10, 0, 1_000), 1);
         turns.handle_take();
-        assert!(!turns.poll(Some(2), 1_100) && turns.poll(Some(3), 1_200));
-        assert!(!turns.poll(Some(3), 2_200), "it hangs");
-        assert!(!turns.poll(None, 2_300) && !turns.poll(Some(9), 2_400));
+        assert_eq!([turns.poll(10, 0, 1_100), turns.poll(11, 1, 1_200)], [0, 0]);
+        assert_eq!(turns.poll(11, 0, 2_200), 0, "it hangs");
+        assert_eq!(turns.poll(14, 0, 4_000), 3);
+        assert_eq!(turns.poll(999, 6, 60_000), 250, "a socket drains in bursts");
     }
 }
