@@ -180,9 +180,13 @@ impl Service {
         let time_ms = self.stamp().await;
         let level = self.meta.read().feature_level();
         draft.limit_copies((self.copies_max)(), level);
-        let submitted = match draft.is_lazy() {
-            true => self.group.submit_lazily(draft.seal(time_ms, level)).await,
-            false => self.group.submit(draft.seal(time_ms, level)).await,
+        // A session group may have one replica in a larger cluster. Other nodes would remember the entries that it loses.
+        let is_lazy = draft.is_lazy() && self.meta.read().members().len() == 1;
+        let entry = draft.seal(time_ms, level);
+        let submitted = if is_lazy {
+            self.group.submit_lazily(entry).await
+        } else {
+            self.group.submit(entry).await
         };
         match submitted {
             Ok(pending) => {

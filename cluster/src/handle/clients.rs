@@ -12,7 +12,8 @@ use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, Purge, PurgeReply, StoreTopicId,
+    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, OrderTopic, Purge, PurgeReply,
+    StoreTopicId,
 };
 use futures::future::BoxFuture;
 use prost::Message;
@@ -40,6 +41,8 @@ pub struct Opened {
     pub durable: Option<DurableSession>,
     /// Publishes of the client's previous connections may still be in flight: see [`flotte_proto::Origin`].
     pub overtakes: bool,
+    /// What earlier connections of the client gave to [`Cluster::order_topic`].
+    pub ordered_topics: Vec<u32>,
 }
 
 /// The quota that a command holds until it is committed.
@@ -113,6 +116,7 @@ impl Cluster {
             incarnation: life.me.incarnation,
             drops_will: reply.drops_will,
             overtakes: reply.overtakes,
+            ordered_topics: reply.ordered_topics,
             durable,
         })
     }
@@ -225,6 +229,19 @@ impl Cluster {
         let (index, reply) = life.proposers.session(group, command(Some(limits))).await?;
         self.release(reserved, index, user);
         ChangeWillReply::decode(reply).map_err(|_| Refused::NotServing)
+    }
+
+    /// Tells the later connections of a client to order their publishes on the topic with this [hash](super::topic_hash). It is
+    /// committed before the end of the present connection.
+    pub fn order_topic(&self, client: Bytes, topic: u32) {
+        if let Some(life) = self.node.life() {
+            let group = life.group_of(&client);
+            let command = Command::OrderTopic(OrderTopic { client, topic });
+            drop(
+                life.proposers
+                    .session_with(group, command, Some(Patience::Lazy)),
+            );
+        }
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.

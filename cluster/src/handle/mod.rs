@@ -39,7 +39,7 @@ pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher,
-    QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
+    QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher, topic_hash,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
@@ -362,7 +362,8 @@ impl Cluster {
         room.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Tells whether the last retained message of a client on a topic was ordered. It does not know device topics.
+    /// Tells whether the last retained message of a client on a topic was ordered. For other ordered topics, see
+    /// [`Cluster::order_topic`].
     pub fn was_ordered(&self, topic: &TopicName, client: &[u8]) -> bool {
         self.node.meta.read().was_ordered(topic, client)
     }

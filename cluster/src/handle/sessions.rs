@@ -38,6 +38,8 @@ pub struct DurableSession {
     index: u64,
     /// How many copies may be sent before the group has settled the first of them.
     window: u32,
+    /// The copies that [`DurableSession::settle_lazily`] leaves in the queue are only a small part of its limits.
+    has_large_limits: bool,
     /// How many QoS 2 copies the group offers before it has recorded their outcome.
     unreceived_max: u32,
     /// The local replica at the time of the Open. Weak, so that a replica that moves away frees its memory and its files.
@@ -83,6 +85,9 @@ impl DurableSession {
             epoch,
             index,
             window: open.queue.map_or(0, |limits| limits.window),
+            has_large_limits: open
+                .queue
+                .is_some_and(|limits| limits.messages >= 1_000 && limits.bytes >= 2 << 20),
             unreceived_max: open.queue.map_or(0, |limits| limits.unreceived_max),
             near: near.as_ref().map_or_else(Weak::new, Arc::downgrade),
             remote: OnceLock::new(),
@@ -253,6 +258,19 @@ impl DurableSession {
             let is_urgent = acks.handle_settled(self.key(), settled, self.window, watcher);
             let is_urgent = is_urgent || may_stall;
             if is_urgent { Due::Now } else { Due::Later }
+        });
+    }
+
+    /// Like [`DurableSession::settle`], for outcomes that may wait for the next lazy sync.
+    pub fn settle_lazily(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
+        self.life.acks.add(self.group, |acks| {
+            if acks.handle_settled(self.key(), settled, self.window, watcher) {
+                Due::Now
+            } else if self.has_large_limits && acks.may_linger(&self.key()) {
+                Due::Lazily
+            } else {
+                Due::Later
+            }
         });
     }
 

@@ -82,6 +82,20 @@ impl Proposer {
         self.queue.is_full()
     }
 
+    /// Like [`Proposer::propose_then`], for a command whose sync may be late. It does not wait for others.
+    pub fn propose_lazily_then(
+        &self,
+        command: Bytes,
+        done: impl FnOnce(Reply) + Send + 'static,
+    ) -> bool {
+        self.queue.push(Waiting {
+            command,
+            ticket: Ticket::Call(Box::new(done)),
+            is_lazy: true,
+        });
+        self.queue.is_full()
+    }
+
     fn push(&self, command: Bytes, ticket: Ticket, patience: Option<Patience>) {
         let bytes = command.len();
         let waiting = Waiting {

@@ -4,6 +4,7 @@
 pub mod group;
 pub mod leader;
 pub mod meta;
+mod recent_hashes;
 #[cfg(test)]
 mod tests;
 

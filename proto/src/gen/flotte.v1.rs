@@ -1449,7 +1449,7 @@ pub mod meta_record {
         #[prost(message, tag = "62")]
         EndedQueue(super::EndedQueueRecord),
         #[prost(message, tag = "63")]
-        MixedTopics(super::MixedTopicsRecord),
+        MixedTopics(super::HashesRecord),
     }
 }
 /// `$share/NAME/FILTER` had no queue at log index `version` of its home group. `lanes` has the numbers of lanes that its routes had.
@@ -1481,7 +1481,7 @@ pub struct AssemblyRecord {
 }
 /// Since level 10: hashes of a publisher and a topic, the oldest first. The lowest two bits tell what is known about them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MixedTopicsRecord {
+pub struct HashesRecord {
     #[prost(fixed64, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1606,7 +1606,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70, 71"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -1676,6 +1676,8 @@ pub mod session_command {
         DeviceSubscribe(super::DeviceSubscribe),
         #[prost(message, tag = "70")]
         RefusePublish(super::RefusePublish),
+        #[prost(message, tag = "71")]
+        OrderTopic(super::OrderTopic),
     }
 }
 /// A message that a session group stores until it is published: a will, or a QoS 2 publish of a durable session.
@@ -1885,6 +1887,9 @@ pub struct OpenReply {
     /// With `queue`: messages published on the client's previous connections may still be in flight.
     #[prost(bool, tag = "11")]
     pub overtakes: bool,
+    /// Since level 10: the topics of the client's earlier `OrderTopic` commands.
+    #[prost(fixed32, repeated, tag = "12")]
+    pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
     /// Nothing changed, because a restore is unfinished. From feature level 5 on.
     #[prost(bool, tag = "50")]
     pub restoring: bool,
@@ -2395,6 +2400,14 @@ pub struct GroupWants {
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
 }
+/// Since level 10: the later connections of this client must order their publishes on the topic with this hash.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderTopic {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    #[prost(fixed32, tag = "2")]
+    pub topic: u32,
+}
 /// Reports the outcomes of messages that were sent or will never be sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Settle {
@@ -2726,7 +2739,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -2774,7 +2787,9 @@ pub mod group_record {
         #[prost(message, tag = "62")]
         EndedShare(super::EndedShareRecord),
         #[prost(message, tag = "63")]
-        MixedTopics(super::MixedTopicsRecord),
+        MixedTopics(super::HashesRecord),
+        #[prost(message, tag = "64")]
+        OrderedTopics(super::HashesRecord),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.

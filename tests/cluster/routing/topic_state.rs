@@ -4,8 +4,8 @@ use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Cluster, Version, admin, block_on, connect, disconnect, fresh, props, publish, until,
-    will,
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, disconnect, fresh, props,
+    publish, until, will,
 };
 
 use crate::common::{durable, on_shared, reconnect};
@@ -135,10 +135,10 @@ fn the_repeat_of_a_retained_message_does_not_follow_the_replay_of_a_newer_one() 
 fn the_retained_messages_of_a_client_keep_their_order_when_their_qos_changes() {
     block_on(async {
         let cluster = Cluster::start_with(|launch| steady(launch).device_topics("own/{client}"));
-        for prefix in ["own", "any"] {
+        for pattern in ["own/ID", "own/not-ID", "any/ID"] {
             for (first, levels) in [("a", [1, 0, 0, 1]), ("", [2, 0, 1, 0]), ("a", [0, 1, 0, 0])] {
                 for reconnects in [false, true] {
-                    retain_in_order(&cluster, prefix, first, levels, reconnects).await;
+                    retain_in_order(&cluster, pattern, first, levels, reconnects).await;
                 }
             }
         }
@@ -147,13 +147,13 @@ fn the_retained_messages_of_a_client_keep_their_order_when_their_qos_changes() {
 
 async fn retain_in_order(
     cluster: &Cluster,
-    prefix: &str,
+    pattern: &str,
     first: &str,
     levels: [u8; 4],
     reconnects: bool,
 ) {
     let id = fresh("d");
-    let (topic, mut readers) = (format!("{prefix}/{id}"), Vec::new());
+    let (topic, mut readers) = (pattern.replace("ID", &id), Vec::new());
     for expiry_s in [0, 60] {
         for filter in [topic.clone(), format!("$share/{expiry_s}/{topic}")] {
             readers.push(reader(cluster, &filter, expiry_s, 1).await);
@@ -178,7 +178,7 @@ async fn retain_in_order(
             .publish(publish(&topic).qos_bits(qos, 1).retain().payload(payload))
             .await;
     }
-    if reconnects && prefix == "any" {
+    if reconnects {
         device.fence().await;
         device.leave().await;
         device = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
@@ -243,5 +243,71 @@ fn a_durable_client_may_change_the_qos_and_disconnect_at_once() {
         for payload in ["a", "b", "c"] {
             assert_eq!(reader.recv_publish().await.payload(), payload.as_bytes());
         }
+    });
+}
+
+#[test]
+fn a_connection_without_a_will_does_not_overtake_the_previous_one() {
+    on_shared(async |cluster| {
+        let topic = fresh("state");
+        let mut reader = reader(cluster, &topic, 60, 1).await;
+        let hello = connect(&topic).will(will(&topic, "offline").qos(1));
+        let mut first = Client::connect(cluster.mqtt(1), Version::V5, hello).await;
+        first.publish(publish(&topic).qos1(1).payload("busy")).await;
+        let busy = reader.recv_publish().await;
+        for (payload, qos) in [("a", 1), ("b", 0), ("c", 1)] {
+            first
+                .publish(publish(&topic).qos_bits(qos, 1).payload(payload))
+                .await;
+        }
+        first.leave().await;
+        let mut second = Client::connect(cluster.mqtt(0), Version::V5, connect(&topic)).await;
+        second.publish(publish(&topic).payload("d")).await;
+        second.fence().await;
+        reader.acknowledge(&busy).await;
+        for payload in ["a", "b", "c", "d"] {
+            reader.take(payload).await;
+        }
+    });
+}
+
+/// How often a node syncs for 200 ordered messages of QoS 0, one after the other.
+async fn syncs_of_ordered(nodes: &[Broker]) -> f64 {
+    let count = |node: &Broker| admin::metric(node.admin(), "flotte_fsync_seconds_count");
+    let syncs = || {
+        nodes
+            .iter()
+            .map(|node| count(node).expect("syncs"))
+            .sum::<f64>()
+    };
+    let mut reader = reconnect(nodes[0].mqtt(), Version::V5, durable(Version::V5, "r")).await;
+    reader.subscribe("level", 1).await;
+    let hello = connect("s").will(will("level", "0").qos(1));
+    let mut sensor = Client::connect(nodes[0].mqtt(), Version::V5, hello).await;
+    let before = syncs();
+    for _ in 0..200 {
+        sensor.send(publish("level").payload("7")).await;
+        reader.take("7").await;
+    }
+    syncs() - before
+}
+
+#[test]
+fn a_single_node_does_not_sync_each_ordered_qos_0_message() {
+    block_on(async {
+        let syncs = syncs_of_ordered(&[Launch::new("home").start()]).await;
+        assert!(syncs < 50.0, "{syncs}");
+    });
+}
+
+/// After a power cut, the other nodes would be ahead of that replica.
+#[test]
+fn the_only_replica_in_a_cluster_syncs_each_ordered_qos_0_message() {
+    block_on(async {
+        let cluster = Cluster::start_with(|launch| {
+            steady(launch).env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
+        });
+        let syncs = syncs_of_ordered(&cluster.nodes).await;
+        assert!(syncs >= 200.0, "{syncs}");
     });
 }

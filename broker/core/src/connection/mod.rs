@@ -54,7 +54,7 @@ use events::label_of;
 use input::Input;
 use pacing::Pacing;
 use publish::full_disk::DiskCheck;
-use publish::ordered::{OrderedTopics, TopicHash};
+use publish::ordered::{FirstTopic, OrderedTopics};
 use publish::throttle::Throttle;
 use publish::unflushed::Unflushed;
 use publish::wait_queue::WaitQueue;
@@ -110,7 +110,7 @@ pub struct Connection {
     /// The keep-alive timeout; 0 disables it.
     keep_alive_ms: u32,
     /// The first topic whose publishes are ordered.
-    ordered_topic: Option<TopicHash>,
+    ordered_topic: Option<FirstTopic>,
     version: Version,
     max_qos: QoS,
     /// The socket was full at the last write.

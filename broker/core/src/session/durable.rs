@@ -159,12 +159,18 @@ impl Durable {
         if settled.is_empty() {
             return;
         }
+        let may_linger = settled.iter().all(|(_, one)| *one == Settled::Written);
         let with_fate = |(at, settled): (u64, Settled)| match fate_of(settled) {
             Fate::Undeliverable if !self.session.counts_undeliverable() => (at, Fate::Invalid),
             fate => (at, fate),
         };
         let fates = Vec::from_iter(settled.into_iter().map(with_fate));
-        self.session.settle(&fates, &Arc::downgrade(&self.watcher));
+        let watcher = Arc::downgrade(&self.watcher);
+        if may_linger {
+            self.session.settle_lazily(&fates, &watcher);
+        } else {
+            self.session.settle(&fates, &watcher);
+        }
     }
 
     /// Converts a stored copy to a delivery. Fails on a disk error.
@@ -280,7 +286,7 @@ impl Session {
 
 fn fate_of(settled: Settled) -> Fate {
     match settled {
-        Settled::Delivered => Fate::Delivered,
+        Settled::Delivered | Settled::Written => Fate::Delivered,
         Settled::Received => Fate::Received,
         Settled::Expired => Fate::Expired,
         Settled::Dropped(DropReason::TooLarge) => Fate::TooLarge,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::Tasks;
-use flotte_cluster_steps::clients::acks::{Acks, GATHER, GATHER_SHARED, notify_waiters};
+use flotte_cluster_steps::clients::acks::{
+    Acks, GATHER, GATHER_LAZY, GATHER_SHARED, notify_waiters,
+};
 use flotte_proto::SettleReply;
 use flotte_proto::session_command::Command;
 use futures::FutureExt;
@@ -20,6 +22,8 @@ use crate::proposer::Proposers;
 /// When a new acknowledgement must be proposed.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Due {
+    /// After the longer delay for ordered QoS 0.
+    Lazily,
     Later,
     /// After the shorter delay for shared subscriptions.
     Soon,
@@ -28,8 +32,8 @@ pub enum Due {
 
 pub struct AckBatcher {
     groups: BTreeMap<GroupId, Mutex<Batching>>,
-    /// One signal for each kind of [`Due`]. `Later` is signalled for every acknowledgement.
-    due: [Notify; 3],
+    /// One signal for each kind of [`Due`]. `Later` is also signalled with `Soon` and `Now`.
+    due: [Notify; 4],
     proposers: Arc<Proposers>,
     tasks: Tasks,
 }
@@ -57,17 +61,20 @@ impl AckBatcher {
     pub fn add(&self, group: GroupId, event: impl FnOnce(&mut Acks) -> Due) {
         if let Some(batching) = self.groups.get(&group) {
             let due = event(&mut batching.lock().acks);
-            self.due[Due::Later as usize].notify_one();
-            if due != Due::Later {
-                self.due[due as usize].notify_one();
+            if matches!(due, Due::Soon | Due::Now) {
+                self.due[Due::Later as usize].notify_one();
             }
+            self.due[due as usize].notify_one();
         }
     }
 
     async fn run(self: Arc<Self>) {
-        let [later, soon, now] = &self.due;
+        let [lazily, later, soon, now] = &self.due;
         loop {
-            later.notified().await;
+            tokio::select! {
+                () = later.notified() => {}
+                () = lazily.notified().then(|()| sleep(GATHER_LAZY)) => {}
+            }
             tokio::select! {
                 () = now.notified() => {}
                 () = soon.notified().then(|()| sleep(GATHER_SHARED)) => {}

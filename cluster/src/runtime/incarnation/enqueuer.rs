@@ -43,7 +43,8 @@ pub struct Message {
     pub since: Instant,
     /// Set if an acknowledgement waits for the message. Is notified while the parts of a large message are sent.
     pub progress: Option<Arc<dyn Progress>>,
-    /// Called once a majority of the group has the message on stable storage. Never called if this incarnation ends first.
+    /// Called once a majority of the group has the message on stable storage, unless it is lazy. Never called if this
+    /// incarnation ends first.
     pub done: Box<dyn FnOnce(EnqueueReply) + Send>,
 }
 
@@ -63,6 +64,14 @@ impl Message {
     fn may_be_dropped(&self) -> bool {
         let message = self.enqueue.message.as_ref();
         message.is_some_and(|message| message.qos == 0) && self.enqueue.key.is_none()
+    }
+
+    /// Ordered QoS 0 needs its place in the queue, but no sync of its own. In a shared queue, it may let other jobs go out.
+    fn is_lazy(&self) -> bool {
+        let message = self.enqueue.message.as_ref();
+        self.may_be_dropped()
+            && self.enqueue.share.is_empty()
+            && message.is_some_and(|message| message.ordered)
     }
 
     /// Copies a small message, so that it does not keep the whole read buffer alive while it waits.
@@ -308,10 +317,17 @@ impl Enqueuer {
 
     /// Proposes the message. Returns true if the backlog for the group is full and publishers should wait.
     fn enqueue_now(&self, group: GroupId, message: Message) -> bool {
+        let is_lazy = message.is_lazy();
         let Message { enqueue, done, .. } = message;
         let done = move |(_, reply): Reply| done(EnqueueReply::decode(reply).unwrap_or_default());
         let (proposer, command) = (self.proposers.messages(group), Command::Enqueue(enqueue));
-        proposer.is_some_and(|proposer| proposer.propose_then(command.into_bytes(), done))
+        proposer.is_some_and(|proposer| {
+            if is_lazy {
+                proposer.propose_lazily_then(command.into_bytes(), done)
+            } else {
+                proposer.propose_then(command.into_bytes(), done)
+            }
+        })
     }
 
     /// Sends the messages of one queue until it is empty.

@@ -80,6 +80,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::Restore(_) => FeatureLevel::BACKUPS,
         Command::DeviceRetain(_) | Command::DeviceSubscribe(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AskLane(_) | Command::SetLane(_) | Command::AskKey(_) => FeatureLevel::LANES,
+        Command::OrderTopic(_) => FeatureLevel::ORDERED_MESSAGES,
         Command::ChangeWill(_) => FeatureLevel::WILL_CHANGES,
         Command::StoreTopicId(_) => FeatureLevel::SN_SESSIONS,
         Command::ApplyQueueRules(_) | Command::GiveWay(_) | Command::RefusePublish(_) => {

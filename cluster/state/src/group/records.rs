@@ -112,6 +112,7 @@ impl GroupState {
         records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
         records.extend(self.mixed_topics.record().map(R::MixedTopics));
+        records.extend(self.ordered_topics.0.record().map(R::OrderedTopics));
         records.extend(self.sessions.counts_record().map(R::Counts));
         records.extend(self.sessions.shares().moves_record().map(R::Moves));
         records.into_iter().map(whole).collect()
@@ -145,6 +146,7 @@ impl GroupState {
             }
             R::Retained(record) => self.restore_retained(record, apart)?,
             R::MixedTopics(record) => self.mixed_topics.restore(&record),
+            R::OrderedTopics(record) => self.ordered_topics.0.restore(&record),
             R::RetainedKeys(record) => self.retained_keys.restore(record),
             R::Keys(record) => self.keys.restore(record),
             R::EndedShare(record) => self.ended_shares.push(record),

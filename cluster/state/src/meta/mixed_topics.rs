@@ -2,12 +2,12 @@
 //! such messages must be *ordered* (P6). A client that keeps to one way pays nothing.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeSet, VecDeque};
 
 use flotte_proto::retain_reply::Result as Outcome;
-use flotte_proto::{MixedTopicsRecord, RetainedMessage};
+use flotte_proto::{HashesRecord, RetainedMessage};
 
 use super::Retained;
+use crate::recent_hashes::RecentHashes;
 
 /// The oldest entry is forgotten first. The next change of the QoS brings it back.
 const ENTRIES_MAX: usize = 4_096;
@@ -21,8 +21,7 @@ const MIXED: u64 = 2;
 /// publisher and topic. Another pair with the same hash only takes the slower way.
 #[derive(Debug, Default)]
 pub struct MixedTopics {
-    entries: BTreeSet<u64>,
-    by_age: VecDeque<u64>,
+    entries: RecentHashes<ENTRIES_MAX>,
 }
 
 impl MixedTopics {
@@ -30,7 +29,8 @@ impl MixedTopics {
     pub fn handle_retain(&mut self, message: &RetainedMessage, former: Option<&Retained>) -> bool {
         let is_own = |former: &Retained| former.publisher() == message.publisher;
         if let Some(other) = former.filter(|former| former.is_ordered() && !is_own(former)) {
-            self.insert(hash(other.topic(), other.publisher()) | MIXED);
+            self.entries
+                .insert(hash(other.topic(), other.publisher()) | MIXED);
         }
         let shown = former
             .filter(|former| is_own(former))
@@ -44,10 +44,11 @@ impl MixedTopics {
         let is_mixed = shown.unwrap_or_else(|| {
             self.entries
                 .range(*key..=*key | MIXED)
-                .any(|entry| *entry != *key | own)
+                .any(|entry| entry != *key | own)
         });
         if message.payload.is_empty() {
-            self.insert(*key | if is_mixed { MIXED } else { own });
+            self.entries
+                .insert(*key | if is_mixed { MIXED } else { own });
         }
         is_mixed
     }
@@ -56,9 +57,7 @@ impl MixedTopics {
     pub fn was_ordered(&self, topic: &[u8], client: &[u8], stored: Option<&Retained>) -> bool {
         match stored.filter(|stored| stored.publisher() == client) {
             Some(own) => own.is_ordered(),
-            None => {
-                !self.entries.is_empty() && self.entries.contains(&(hash(topic, client) | MIXED))
-            }
+            None => !self.entries.is_empty() && self.entries.contains(hash(topic, client) | MIXED),
         }
     }
 
@@ -71,25 +70,12 @@ impl MixedTopics {
         }
     }
 
-    pub fn record(&self) -> Option<MixedTopicsRecord> {
-        let entries = Vec::from(self.by_age.clone());
-        (!entries.is_empty()).then_some(MixedTopicsRecord { entries })
+    pub fn record(&self) -> Option<HashesRecord> {
+        self.entries.record()
     }
 
-    pub fn restore(&mut self, record: &MixedTopicsRecord) {
-        record.entries.iter().for_each(|entry| self.insert(*entry));
-    }
-
-    fn insert(&mut self, entry: u64) {
-        if !self.entries.insert(entry) {
-            return;
-        }
-        if self.by_age.len() == ENTRIES_MAX
-            && let Some(oldest) = self.by_age.pop_front()
-        {
-            self.entries.remove(&oldest);
-        }
-        self.by_age.push_back(entry);
+    pub fn restore(&mut self, record: &HashesRecord) {
+        self.entries.restore(record);
     }
 }
 
@@ -152,17 +138,5 @@ mod tests {
                 assert_eq!(ordered(all), [false, true, false, true]);
             }
         }
-    }
-
-    #[test]
-    fn entries_are_bounded() {
-        let mut topics = MixedTopics::default();
-        for number in 0..2 * ENTRIES_MAX {
-            topics.handle_retain(&message(&number.to_string(), 1, ""), None);
-        }
-        assert_eq!(
-            [topics.entries.len(), topics.by_age.len()],
-            [ENTRIES_MAX; 2]
-        );
     }
 }

@@ -14,6 +14,10 @@ use foldhash::fast::RandomState;
 pub const GATHER: Duration = Duration::from_millis(50);
 /// The batching delay for shared subscriptions. It is shorter, because a member gets more messages only after the commit.
 pub const GATHER_SHARED: Duration = Duration::from_millis(10);
+/// The batching delay for ordered QoS 0. The journal would sync these messages a little later, so both share one sync.
+pub const GATHER_LAZY: Duration = Duration::from_millis(800);
+/// At most this many copies of a queue wait so long.
+const LAZY_COPIES_MAX: usize = 64;
 /// A batch with this many runs is proposed at once.
 const RUNS_MAX: usize = 4_096;
 
@@ -85,6 +89,13 @@ impl Acks {
         }
         self.runs += runs.runs.len() - before;
         is_urgent || self.runs >= RUNS_MAX
+    }
+
+    /// Tells whether so few outcomes of a queue are pending that they may wait for [`GATHER_LAZY`].
+    pub fn may_linger(&self, key: &QueueKey) -> bool {
+        self.queues
+            .get(key)
+            .is_none_or(|runs| runs.copies <= LAZY_COPIES_MAX)
     }
 
     /// Records the progress of a connection's retained replays.

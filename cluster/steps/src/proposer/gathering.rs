@@ -24,7 +24,7 @@ const GAP_MAX: Duration = Duration::from_micros(2_500);
 /// Why a command may wait for others. Any other command does not pass through [`Gathering`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// A retained message at QoS 0. Its sync may be late, too.
+    /// It serves only a message at QoS 0. Its sync may be late, too.
     Lazy,
     /// Nobody waits for it, but the client's next command must not overtake it. Only on a single node do both share a queue.
     Unawaited,

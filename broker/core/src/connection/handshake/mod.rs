@@ -324,6 +324,9 @@ impl Arrival {
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
         connection.waiting = WaitQueue::behind(opened.outbox);
+        for hash in opened.ordered_topics {
+            connection.add_ordered_topic(hash);
+        }
         connection.resume_replays(replays);
         Some(connection)
     }
@@ -450,7 +453,7 @@ impl Arrival {
             // [MQTT-3.1.2-22]. The gateway watches its own clients, which may sleep for longer.
             keep_alive_ms: u32::from(admitted.keep_alive_s)
                 * if listener.is_sn() { 0 } else { 1_500 },
-            ordered_topic: super::TopicHash::of_will(&shared, admitted.will.as_ref()),
+            ordered_topic: super::FirstTopic::of_will(&shared, admitted.will.as_ref()),
             unleased_since: Since::NEVER,
             input,
             matches: Default::default(),

@@ -191,11 +191,11 @@ impl Connection {
             && is_no_text(publish.properties.payload_format(), &publish.payload)
     }
 
-    fn outgoing(&self, publish: Publish, topic: TopicName) -> Outgoing {
+    fn outgoing(&mut self, publish: Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
         Outgoing {
             content: Message {
-                is_ordered: self.is_ordered(&topic),
+                is_ordered: self.order(&topic, publish.qos),
                 topic,
                 properties: without_expiry(&publish),
                 payload: publish.payload,

@@ -1,13 +1,15 @@
 //! The topics on which the publishes of a connection are [ordered](flotte_mqtt::session::Message::is_ordered): that of its will, and
-//! those on which it retains at a changing QoS. A topic stays ordered, so that its messages never take two ways (P9).
+//! those on which it retains at a changing QoS. A topic stays ordered, also for the later connections of the client, so that its
+//! messages never take two ways (P9).
 
 use std::collections::BTreeSet;
-use std::hash::BuildHasher as _;
 use std::num::NonZeroU32;
 
+use flotte_cluster::handle::topic_hash;
 use flotte_cluster::wire::OutboxMessage;
+use flotte_mqtt::QoS;
+use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
-use foldhash::quality::FixedState;
 
 use super::wait_queue::Waiting;
 use crate::connection::Connection;
@@ -16,52 +18,84 @@ use crate::state::Shared;
 /// Beyond this many topics, all publishes of a connection are ordered.
 const TOPICS_MAX: usize = 65_536;
 
-/// Another topic with the same hash only takes the slower way.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::connection) struct TopicHash(NonZeroU32);
+/// The first ordered topic: its [`topic_hash`], and two flags. The lowest is always set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::connection) struct FirstTopic(NonZeroU32);
 
-/// The ordered topics after the first.
+/// The hashes of the other ordered topics.
 #[derive(Default)]
-pub(in crate::connection) struct OrderedTopics(BTreeSet<TopicHash>);
+pub(in crate::connection) struct OrderedTopics(BTreeSet<u32>);
 
-impl TopicHash {
+impl FirstTopic {
+    /// The cluster knows that the topic is ordered. That of a will is reported only with its first QoS 0 message.
+    const REPORTED: u32 = 2;
+
     pub(in crate::connection) fn of_will(
         shared: &Shared,
         will: Option<&OutboxMessage>,
     ) -> Option<Self> {
         let will = will.filter(|will| crate::outbox::is_ordered(shared, will.qos))?;
-        Some(Self::of(&will.topic))
+        Some(Self(NonZeroU32::MIN | topic_hash(&will.topic)))
     }
 
-    fn of(topic: &[u8]) -> Self {
-        Self(NonZeroU32::MIN | FixedState::default().hash_one(topic) as u32)
+    fn reported(hash: u32) -> Self {
+        Self(NonZeroU32::MIN | Self::REPORTED | hash)
+    }
+
+    fn hash(self) -> u32 {
+        self.0.get() & !(1 | Self::REPORTED)
     }
 }
 
 impl Connection {
+    /// Returns whether a new publish is ordered.
     #[inline]
-    pub(super) fn is_ordered(&self, topic: &TopicName) -> bool {
-        self.ordered_topic.is_some_and(|first| {
-            let hash = TopicHash::of(topic.as_str().as_bytes());
+    pub(super) fn order(&mut self, topic: &TopicName, qos: QoS) -> bool {
+        let Some(first) = self.ordered_topic else {
+            return false;
+        };
+        let hash = topic_hash(topic.as_str().as_bytes());
+        if hash != first.hash() {
             let others = self
                 .rare
                 .as_ref()
                 .and_then(|rare| rare.ordered_topics.as_deref());
-            hash == first
-                || others.is_some_and(|all| all.0.len() >= TOPICS_MAX || all.0.contains(&hash))
-        })
+            return others.is_some_and(|all| all.0.len() >= TOPICS_MAX || all.0.contains(&hash));
+        }
+        if qos == QoS::AtMostOnce && first != FirstTopic::reported(hash) {
+            let client = self.session.client.as_bytes().clone();
+            self.worker.shared.cluster().order_topic(client, hash);
+            self.add_ordered_topic(hash);
+        }
+        true
     }
 
     /// Orders the topic of the next publish to be routed.
     #[cold]
     pub(super) fn begin_order(&mut self, first: Waiting) {
-        let hash = TopicHash::of(first.message.topic.as_str().as_bytes());
-        if *self.ordered_topic.get_or_insert(hash) != hash {
-            let rare = self.rare.get_or_insert_default();
-            rare.ordered_topics.get_or_insert_default().0.insert(hash);
-        }
+        self.add_ordered_topic(report_order(&self.worker.shared, &first.message));
         let router = &self.worker.shared.router;
         let flush = (self.session.received() > 1).then(|| router.flush_links(&first.message));
         self.waiting.begin_order(first, flush.flatten());
     }
+
+    /// Adds a topic that the cluster knows as ordered.
+    pub(in crate::connection) fn add_ordered_topic(&mut self, hash: u32) {
+        if self.ordered_topic.is_none_or(|first| first.hash() == hash) {
+            self.ordered_topic = Some(FirstTopic::reported(hash));
+        } else {
+            let rare = self.rare.get_or_insert_default();
+            rare.ordered_topics.get_or_insert_default().0.insert(hash);
+        }
+    }
+}
+
+/// Lets the later connections of a publisher know that a topic is ordered. Returns the hash of the topic.
+pub(super) fn report_order(shared: &Shared, message: &Message) -> u32 {
+    let (cluster, client) = (shared.cluster(), message.publisher.as_bytes());
+    let hash = topic_hash(message.topic.as_str().as_bytes());
+    if !cluster.was_ordered(&message.topic, client) {
+        cluster.order_topic(client.clone(), hash);
+    }
+    hash
 }

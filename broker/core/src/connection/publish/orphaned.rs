@@ -13,6 +13,7 @@ use metrics::counter;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::ordered::report_order;
 use super::unflushed::Unflushed;
 use super::wait_queue::{Verdict, WaitQueue};
 use crate::connection::Worker;
@@ -147,6 +148,7 @@ impl Worker {
                 flush_dirty(self.shared.cluster().lease());
             }
             Verdict::Order => {
+                report_order(&self.shared, &waiting.message);
                 let flush = self.shared.router.flush_links(&waiting.message);
                 queue.begin_order(waiting, flush);
             }

@@ -70,6 +70,8 @@ pub enum Stage {
 pub enum Settled {
     /// The client has fully acknowledged or rejected the copy.
     Delivered,
+    /// A small, ordered copy was delivered at QoS 0, and none is in flight. No connection sends it again, so this is not urgent.
+    Written,
     /// QoS 2: the client has the message. PUBREL waits until the cluster has recorded this: see `Outbound::handle_recorded`.
     Received,
     Expired,

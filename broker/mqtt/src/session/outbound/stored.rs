@@ -23,6 +23,8 @@ const AHEAD_BYTES: usize = 256 << 10;
 const HELD_BYTES: usize = 64 << 10;
 /// The same for a session whose acknowledgements are traced: a trace describes the message.
 const TRACED_HELD_BYTES: usize = 4 << 20;
+/// The largest size of a copy that is [`Settled::Written`]. It stays in the queue a little longer.
+const SMALL_BYTES: usize = 2 << 10;
 
 /// The session's local state for its stored copies.
 #[derive(Debug, Default)]
@@ -276,7 +278,12 @@ impl Outbound {
             let settled = match link.write(copy, None, Dup::First, now_ms, dst) {
                 Ok(()) => {
                     tally.publish_one(copy);
-                    Settled::Delivered
+                    let is_small = copy.message.held_bytes() <= SMALL_BYTES;
+                    if copy.message.is_ordered && is_small && self.flight.ordinary_len() == 0 {
+                        Settled::Written
+                    } else {
+                        Settled::Delivered
+                    }
                 }
                 Err(reason) => Settled::Dropped(reason),
             };

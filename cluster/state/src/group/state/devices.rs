@@ -11,6 +11,7 @@ use flotte_proto::{
 
 use super::{Effects, GroupState};
 use crate::group::sessions::parse;
+use crate::group::topic_hash;
 use crate::meta::{MixedTopics, Retained, RetainedSet, is_ordinary_update, parse_topic};
 
 /// One entry removes at most this many expired messages, so that apply stays fast.
@@ -85,6 +86,11 @@ impl GroupState {
                 .mixed_topics
                 .handle_retain(&message, self.retained.tree().get(&topic));
         message.ordered = is_mixed;
+        if is_mixed {
+            // The device may connect again before its node has read the reply.
+            self.ordered_topics
+                .insert(&message.publisher, topic_hash(&message.topic));
+        }
         let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.
         if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert_at(&key, index)) {

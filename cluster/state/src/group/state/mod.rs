@@ -39,6 +39,7 @@ use timers::{end_due, next_due};
 use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::ended_shares::EndedShares;
+use super::ordered_topics::OrderedTopics;
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
 use super::queue_rules::QueueRules;
@@ -105,6 +106,7 @@ pub struct GroupState {
     /// Deduplication keys of the outbox messages that were retained.
     pub(super) retained_keys: OutboxKeys,
     pub(super) mixed_topics: MixedTopics,
+    pub(super) ordered_topics: OrderedTopics,
     /// Publishers whose previous connections may still have messages in flight.
     pub(super) fences: Fences,
     /// How far the restore of a backup is.
@@ -237,6 +239,7 @@ impl GroupState {
             Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
             Command::AskKey(ask) => return encoded(&self.ask_key(&ask)),
             Command::SetLane(order) => return encoded(&self.set_lane(&order, effects)),
+            Command::OrderTopic(one) => self.ordered_topics.insert(&one.client, one.topic),
             Command::Moved(moved) => self.moved(&moved, effects),
             Command::Restore(restore) => {
                 self.followed = None;

@@ -179,6 +179,7 @@ impl Oracle {
                 | Session::DropExpired(_)
                 | Session::ApplyQueueRules(_)
                 | Session::GiveWay(_)
+                | Session::OrderTopic(_)
                 | Session::Part(_)
                 | Session::JoinShare(_)
                 | Session::LeaveShare(_)

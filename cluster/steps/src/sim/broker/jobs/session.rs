@@ -326,7 +326,7 @@ impl Process {
     fn report_settled(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
         let session = self.session(conn)?;
         let fate = |(sequence, settled)| match settled {
-            Settled::Delivered => (sequence, Fate::Delivered),
+            Settled::Delivered | Settled::Written => (sequence, Fate::Delivered),
             Settled::Received => (sequence, Fate::Received),
             Settled::Expired | Settled::Dropped(_) => unreachable!("every job can be sent"),
         };

@@ -1,0 +1,34 @@
+//! The topics on which the clients of a group publish ordered QoS 0. Such a message can wait in a queue for longer than its
+//! connection lasts. The next connection must take the same way, or it would overtake the message (P9).
+
+use twox_hash::XxHash3_64;
+
+use crate::recent_hashes::RecentHashes;
+
+/// The oldest entry is forgotten first. The next connection that needs it brings it back.
+const ENTRIES_MAX: usize = 16_384;
+
+/// Each entry has the hash of a client in its upper half, and that of a topic in its lower half.
+#[derive(Debug, Default)]
+pub(super) struct OrderedTopics(pub RecentHashes<ENTRIES_MAX>);
+
+impl OrderedTopics {
+    pub fn insert(&mut self, client: &[u8], topic: u32) {
+        self.0.insert(first_entry(client) | u64::from(topic));
+    }
+
+    pub fn of(&self, client: &[u8]) -> Vec<u32> {
+        let first = first_entry(client);
+        let entries = self.0.range(first..=first | u64::from(u32::MAX));
+        entries.map(|entry| entry as u32).collect()
+    }
+}
+
+/// The same on all machines. Its two lowest bits are 0. Another topic with the same hash only takes the slower way.
+pub fn topic_hash(topic: &[u8]) -> u32 {
+    (XxHash3_64::oneshot(topic) as u32) << 2
+}
+
+fn first_entry(client: &[u8]) -> u64 {
+    XxHash3_64::oneshot(client) << 32
+}
