@@ -46,7 +46,7 @@ impl Proxies {
             .http(http)
             .all(all)
             .no(exceptions)
-            .build();
+            .build_lossy();
         Proxies { matcher, has_tls }
     }
 }

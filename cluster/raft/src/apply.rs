@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine};
 use flotte_cluster_base::task::in_background;
 use futures::{Stream, StreamExt};
@@ -16,8 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::log::LogStore;
 use super::snapshot::{GroupSnapshots, SnapshotError, SnapshotFile, Stored};
-use super::types::{CommittedLeaderId, LogId, NodeInfo, SnapshotMeta, StoredMembership, Types};
+use super::types::{
+    Command, CommittedLeaderId, Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types,
+};
 
 /// Approximate bytes that an entry uses in the log in addition to its data.
 const ENTRY_OVERHEAD: u64 = 64;
@@ -31,8 +33,8 @@ const HEAVY_FROM: Duration = Duration::from_millis(2);
 /// So many light entries must follow before the group returns to the shared threads, because heavy and light ones alternate.
 const HEAVY_FOR: u32 = 4;
 
-/// The file is boxed, because a snapshot is the largest of the library's commands. Each group has capacity for 4,096 of them.
-pub type LibrarySnapshot = Snapshot<CommittedLeaderId, NodeId, NodeInfo, Box<SnapshotFile>>;
+/// The file is boxed, because a snapshot is the largest of the library's commands.
+pub type LibrarySnapshot = Snapshot<CommittedLeaderId, Membership, Box<SnapshotFile>>;
 
 /// The progress of a replica, shared with the tasks that wait for it.
 #[derive(Debug)]
@@ -100,6 +102,7 @@ pub type Raft = openraft::Raft<Types, Applier>;
 
 /// The consensus library's view of a machine.
 pub struct Applier {
+    log: LogStore,
     machine: Arc<dyn Machine>,
     snapshots: Arc<GroupSnapshots>,
     progress: Arc<Progress>,
@@ -109,17 +112,21 @@ pub struct Applier {
     membership: StoredMembership,
     /// How many more entries are applied on a thread of their own.
     heavy: u32,
+    /// The entries since waiters were last notified, and when the first of them began.
+    unreported: (u64, Instant),
 }
 
 impl Applier {
     /// A machine to which nothing has been applied.
     pub fn new(
+        log: LogStore,
         machine: Arc<dyn Machine>,
         snapshots: Arc<GroupSnapshots>,
         progress: Arc<Progress>,
         stopped: CancellationToken,
     ) -> Self {
         Self {
+            log,
             machine,
             snapshots,
             progress,
@@ -127,6 +134,7 @@ impl Applier {
             last: None,
             membership: StoredMembership::default(),
             heavy: 0,
+            unreported: (0, Instant::now()),
         }
     }
 
@@ -159,8 +167,39 @@ impl Applier {
         }
     }
 
-    async fn apply_one(&mut self, item: EntryResponder<Types>) -> io::Result<()> {
-        let (entry, responder) = item;
+    /// Applies an entry, or the entries that it stands for. Returns the last reply.
+    async fn apply_item(&mut self, entry: Entry) -> io::Result<Bytes> {
+        let EntryPayload::Normal(Command {
+            unread_from: Some(from),
+            ..
+        }) = entry.payload
+        else {
+            return self.apply_one(entry).await;
+        };
+        let (mut rest, mut reply) = (from..entry.log_id.index + 1, Bytes::new());
+        while !rest.is_empty() {
+            for entry in self.log.read_next(&mut rest)? {
+                reply = self.apply_one(entry).await?;
+            }
+        }
+        Ok(reply)
+    }
+
+    /// A long backlog must not starve its waiters, or the other tasks on this thread.
+    async fn report_if_due(&mut self) {
+        let (entries, began) = self.unreported;
+        if entries == REPORT_EVERY || began.elapsed() > REPORT_AFTER {
+            self.progress.notify();
+            tokio::task::yield_now().await;
+            // Restart the clock after the yield. Otherwise a busy thread would apply only one entry in each turn.
+            self.unreported = (0, Instant::now());
+        }
+        self.unreported.0 += 1;
+    }
+
+    async fn apply_one(&mut self, entry: Entry) -> io::Result<Bytes> {
+        self.report_if_due().await;
+        self.ensure_running()?;
         let id = entry.log_id;
         let (reply, bytes) = match entry.payload {
             EntryPayload::Blank => (Bytes::new(), 0),
@@ -183,10 +222,7 @@ impl Applier {
         self.progress.count(bytes);
         // Update before the reply, because its receiver may read the state at once.
         self.progress.applied.store(id.index, Ordering::Release);
-        if let Some(responder) = responder {
-            responder.send(reply);
-        }
-        Ok(())
+        Ok(reply)
     }
 }
 
@@ -202,17 +238,15 @@ impl RaftStateMachine<Types> for Applier {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let (mut unreported, mut began) = (0, Instant::now());
+        // Replication has nearly always read the earlier entries by now.
+        self.log
+            .evict_before(self.last.map_or(0, |id| id.index + 1));
+        self.unreported = (0, Instant::now());
         while let Some(item) = entries.next().await {
-            self.ensure_running()?;
-            self.apply_one(item?).await?;
-            unreported += 1;
-            if unreported == REPORT_EVERY || began.elapsed() > REPORT_AFTER {
-                self.progress.notify();
-                // A long backlog must not starve the other tasks on this thread.
-                tokio::task::yield_now().await;
-                // Restart the clock after the yield. Otherwise a busy thread would apply only one entry in each turn.
-                (unreported, began) = (0, Instant::now());
+            let (entry, responder) = item?;
+            let reply = self.apply_item(entry).await?;
+            if let Some(responder) = responder {
+                responder.send(reply);
             }
         }
         self.progress.notify();

@@ -11,8 +11,8 @@ use flotte_proto as proto;
 use flotte_proto::log_payload::Payload as PayloadKind;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use prost::Message;
 
@@ -197,26 +197,27 @@ pub fn append_in(request: proto::AppendRequest) -> Result<AppendEntriesRequest<T
     })
 }
 
-pub fn appended_out(result: StreamAppendResult<Types>) -> proto::AppendResponse {
+pub fn appended_out(result: AppendResult<Types>) -> proto::AppendResponse {
     use proto::append_response::Result as Kind;
     let kind = match result {
         Ok(last) => Kind::Matching(proto::Matching {
             last: last.as_ref().map(log_id_out),
         }),
-        Err(StreamAppendError::Conflict(at)) => Kind::Conflict(log_id_out(&at)),
-        Err(StreamAppendError::HigherVote(vote)) => Kind::HigherVote(vote_out(&vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Kind::Conflict(log_id_out(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Kind::HigherVote(vote_out(&vote)),
     };
     proto::AppendResponse { result: Some(kind) }
 }
 
-pub fn appended_in(
-    response: proto::AppendResponse,
-) -> Result<StreamAppendResult<Types>, Malformed> {
+pub fn appended_in(response: proto::AppendResponse) -> Result<AppendResult<Types>, Malformed> {
     use proto::append_response::Result as Kind;
     Ok(match response.result.ok_or(Malformed("no result"))? {
         Kind::Matching(matching) => Ok(matching.last.map(log_id_in)),
-        Kind::Conflict(at) => Err(StreamAppendError::Conflict(log_id_in(at))),
-        Kind::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_in(Some(vote))?)),
+        Kind::Conflict(at) => Err(AppendError::Conflict {
+            log_id: log_id_in(at),
+            hint: None,
+        }),
+        Kind::HigherVote(vote) => Err(AppendError::HigherVote(vote_in(Some(vote))?)),
     })
 }
 
@@ -224,13 +225,20 @@ pub fn ask_vote_out(request: &VoteRequest<Types>) -> proto::VoteRequest {
     proto::VoteRequest {
         vote: Some(vote_out(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id_out),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub fn ask_vote_in(request: proto::VoteRequest) -> Result<VoteRequest<Types>, Malformed> {
-    let mut decoded = VoteRequest::new(vote_in(request.vote)?, request.last.map(log_id_in));
-    decoded.leadership_transfer = request.leadership_transfer;
+/// `ours` is the vote of this replica. The wire does not name the leader that has ordered a transfer. But its successor always
+/// campaigns in the next term, and a term has one leader.
+pub fn ask_vote_in(
+    request: proto::VoteRequest,
+    ours: Vote,
+) -> Result<VoteRequest<Types>, Malformed> {
+    let mut decoded =
+        VoteRequest::<Types>::new(vote_in(request.vote)?, request.last.map(log_id_in));
+    let is_next = decoded.vote.leader_id.term.checked_sub(1) == Some(ours.leader_id.term);
+    decoded.leadership_transfer_from = (request.leadership_transfer && is_next).then_some(ours);
     Ok(decoded)
 }
 
@@ -365,5 +373,18 @@ mod tests {
             ..request
         };
         assert_eq!(append_in(request).unwrap().entries.len(), 2);
+    }
+
+    #[test]
+    fn only_a_transfer_from_our_leader_overrides_its_lease() {
+        let ours = Vote::new_committed(4, NodeId(1));
+        for (term, is_transfer, from) in [(5, true, Some(ours)), (5, false, None), (6, true, None)]
+        {
+            let mut request = VoteRequest::new(Vote::new(term, NodeId(2)), None);
+            request.leadership_transfer_from =
+                is_transfer.then(|| Vote::new_committed(term - 1, NodeId(1)));
+            let decoded = ask_vote_in(ask_vote_out(&request), ours).unwrap();
+            assert_eq!(decoded.leadership_transfer_from, from);
+        }
     }
 }

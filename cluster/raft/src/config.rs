@@ -8,8 +8,8 @@ use openraft::SnapshotPolicy;
 const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 /// Delays between retries to an unreachable member. They are needed because the transport fails such calls at once.
 const BACKOFF: &str = "50ms 100ms 200ms ...400ms";
-/// The library's heartbeat interval is ours times this factor, if that is below the election timeout. The library does not schedule heartbeats here. But it checks its
-/// deadlines a few times in each interval, and uses the interval as the timeout for a heartbeat response.
+/// The library's heartbeat interval is ours times this factor, if that is below the election timeout. The library does not
+/// schedule heartbeats here. It only derives some waits from the interval.
 const TIMER_STRETCH: u64 = 2;
 /// Limit for the entries in one append request. The size of one log read limits its bytes.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
@@ -71,8 +71,7 @@ impl GroupConfig {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),
-            // A restarted leader must win a new election. Its state machine is behind, and it has forgotten the uncommitted
-            // decisions of its term. For example, it would grant leases to a node that it has declared Down.
+            // A restarted leader asks by pre-vote, like any other replica. Otherwise it could disturb its successor.
             enable_leader_restore: Some(false),
             // Without this, a leader that can send but not receive would block elections forever.
             quorum_loss_probe_interval: Some(2 * self.election_max_ms + self.heartbeat_ms),
@@ -82,12 +81,13 @@ impl GroupConfig {
             snapshot_policy: SnapshotPolicy::Never,
             // The watcher also triggers heartbeats, so that all groups send them at the same time.
             enable_heartbeat: false,
+            enable_tick: false,
             // The watcher also purges the log, because the library knows neither entry sizes nor the rest of the journal.
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(self.queue_max),
             // The library records the times of recent entries for statistics that nobody reads.
             log_stage_capacity: Some(1),
-            backoff: BACKOFF.to_owned(),
+            backoff: Some(BACKOFF.to_owned()),
             ..openraft::Config::default()
         }
     }

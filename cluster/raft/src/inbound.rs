@@ -125,14 +125,8 @@ impl Inbound {
             tokio::time::sleep(DISK_FULL_PAUSE).await;
             return Err("no space for entries on the disk of this node".to_owned());
         }
-        let prev = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let began = tokio::time::Instant::now();
-        let response = self.raft.append_entries(request).await.map_err(text)?;
-        if prev.is_none() && response.is_conflict() {
-            return Err("a conflict before the first entry".to_owned());
-        }
-        let result = response.into_stream_result(prev, last);
+        let result = self.raft.append_entries(request).await.map_err(text)?;
         if result.is_ok() {
             self.heard.note(began);
         }
@@ -141,7 +135,8 @@ impl Inbound {
 
     /// Decodes a vote request. Rejects a candidate whose log is behind the log that was removed from this replica.
     fn asked(&self, request: proto::VoteRequest) -> Result<VoteRequest<Types>, String> {
-        let request = codec::ask_vote_in(request).map_err(text)?;
+        let ours = self.raft.metrics().borrow_watched().vote;
+        let request = codec::ask_vote_in(request, ours).map_err(text)?;
         match request.last_log_id < self.seen {
             true => Err("the candidate's log is behind this replica's previous log".to_owned()),
             false => Ok(request),

@@ -7,24 +7,27 @@
 //! A group with one member may commit lazy entries before their sync. No other replica may ever see such an entry unsynced,
 //! because after a power cut the leader would put another entry at its index.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::replica::Mark;
 use flotte_cluster_base::task::{let_others_run, spawn};
 use flotte_cluster_journal::{Durability, Journal, JournalError, Record};
-use futures::{FutureExt, Stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::codec;
-use super::types::{Entry, LogId, Types, Vote};
+use super::types::{Command, Entry, LogId, Types, Vote};
 
 /// Bytes in one journal read, and so roughly in one append request. A read returns at least one entry, whatever its size.
 pub(super) const READ_BYTES: usize = 256 << 10;
+/// The most data that the library gets with one batch to apply. It may hold 1,024 batches.
+const BATCH_BYTES: usize = 16 << 10;
 
 /// A group's log. Clones share it; the library reads through several.
 #[derive(Clone, Debug)]
@@ -35,6 +38,8 @@ pub struct LogStore {
     membership: u64,
     /// Whether it appended lazy entries after that.
     has_lazy: bool,
+    /// The lowest index that was appended since the start. Nobody waits for the reply to an earlier entry.
+    first_appended: Arc<AtomicU64>,
 }
 
 impl LogStore {
@@ -44,6 +49,7 @@ impl LogStore {
             journal,
             membership: 0,
             has_lazy: false,
+            first_appended: Arc::new(AtomicU64::new(u64::MAX)),
         }
     }
 
@@ -121,6 +127,62 @@ impl LogStore {
             .map_err(broken)?;
         records.into_iter().map(entry).collect()
     }
+
+    /// Reads the next entries of a range that must exist, and removes them from the range.
+    pub(super) fn read_next(&self, rest: &mut Range<u64>) -> io::Result<Vec<Entry>> {
+        let entries = self.read(rest.clone(), READ_BYTES)?;
+        if entries.first().map(|first| first.log_id.index) != Some(rest.start) {
+            return Err(io::Error::other(format!(
+                "entry {} is not in the log",
+                rest.start
+            )));
+        }
+        rest.start += entries.len() as u64;
+        Ok(entries)
+    }
+
+    /// Drops the earlier entries from the cache.
+    pub(super) fn evict_before(&self, index: u64) {
+        self.journal.evict_before(self.group, index);
+    }
+
+    /// The library keeps a whole batch in memory before it applies it, and after a restart that is the whole log. So most data
+    /// is left out: see [`Command::unread_from`].
+    async fn batch_to_apply(&self, mut rest: Range<u64>) -> io::Result<Vec<Entry>> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let old_end = rest.end.min(self.first_appended.load(Ordering::Relaxed));
+        if rest.start < old_end {
+            batch = self.read(old_end - 1..old_end, READ_BYTES)?;
+            batch
+                .iter_mut()
+                .for_each(|last| leave_unread(last, rest.start));
+            rest.start = old_end;
+        }
+        while !rest.is_empty() {
+            let entries = self.read(rest.clone(), READ_BYTES)?;
+            let Some(last) = entries.last() else { break };
+            rest.start = last.log_id.index + 1;
+            for mut entry in entries {
+                if let EntryPayload::Normal(command) = &entry.payload {
+                    bytes += command.data.len();
+                    if bytes > BATCH_BYTES {
+                        let index = entry.log_id.index;
+                        leave_unread(&mut entry, index);
+                    }
+                }
+                batch.push(entry);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(batch)
+    }
+}
+
+fn leave_unread(entry: &mut Entry, from: u64) {
+    entry.payload = EntryPayload::Normal(Command {
+        unread_from: Some(from),
+        ..Command::default()
+    });
 }
 
 fn entry(record: Record) -> io::Result<Entry> {
@@ -175,24 +237,11 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // The library streams entries only to apply them. Replication has nearly always read the earlier ones by now.
-        self.journal.evict_before(self.group, bounds(&range).start);
-        // Read in chunks, because the range can be very long.
-        let state = (self.clone(), bounds(&range), VecDeque::new());
-        futures::stream::unfold(state, |(log, mut rest, mut piece)| async move {
-            if piece.is_empty() && !rest.is_empty() {
-                match log.read(rest.clone(), READ_BYTES) {
-                    Ok(entries) => piece.extend(entries),
-                    Err(error) => {
-                        let end = rest.end;
-                        return Some((Err(error), (log, end..end, piece)));
-                    }
-                }
-            }
-            let next: Entry = piece.pop_front()?;
-            rest.start = next.log_id.index.saturating_add(1);
-            Some((Ok(next), (log, rest, piece)))
-        })
+        // The library streams entries only to apply them.
+        match self.batch_to_apply(bounds(&range)).await {
+            Ok(batch) => stream::iter(batch).map(Ok).left_stream(),
+            Err(error) => stream::iter([Err(error)]).right_stream(),
+        }
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -236,6 +285,10 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = Vec::from_iter(entries);
+        if let Some(first) = entries.first() {
+            self.first_appended
+                .fetch_min(first.log_id.index, Ordering::Relaxed);
+        }
         let durability = self.prepare(&entries).await?;
         let records = entries.into_iter().map(record).collect();
         let done = Box::new(move |result: Result<(), JournalError>| {

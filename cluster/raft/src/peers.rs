@@ -20,8 +20,8 @@ use openraft::errors::{
 };
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ const PIPELINE: usize = 32;
 /// Timeout for entries of a session group and for snapshot chunks. On a slow link, an early retry only lengthens the queue.
 pub const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
-type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type AppendResult = Result<openraft::raft::AppendResult<Types>, RPCError<Types>>;
 /// A queued append request. The future resolves to its response.
 type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
 
@@ -209,9 +209,8 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let result = self.clone().begin_append(request).await?.await?;
-        Ok(AppendEntriesResponse::from(result))
+    ) -> AppendResult {
+        self.clone().begin_append(request).await?.await
     }
 
     fn stream_append<'s, S>(

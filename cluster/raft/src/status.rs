@@ -37,7 +37,7 @@ pub(super) fn update(status: &mut GroupStatus, metrics: &RaftMetrics<Types>) -> 
             })),
             [] | [_] => None,
         },
-        learners: reused(&status.learners, membership.learner_ids()),
+        learners: reused(&status.learners, membership.non_write_voter_ids()),
         is_changing: metrics.membership_config.log_id().as_ref() > metrics.local_committed.as_ref()
             || !has_led(metrics),
     };

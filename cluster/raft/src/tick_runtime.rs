@@ -1,21 +1,17 @@
 //! The async runtime for the consensus library: tokio, with timers aligned to the node's common tick.
 //!
-//! Each group has a timer that checks its deadlines several times between two heartbeats. Unaligned, the timers of nine groups
-//! wake an idle node 300 times a second. Aligned, they wake it 20 times.
+//! Each group has timers for its election and its reads. Unaligned, each of them would wake an idle node at a time of its own.
 
 use std::future::Future;
 use std::time::Duration;
 
 use flotte_cluster_base::{task, tick};
-use openraft::{AsyncRuntime, Instant, OptionalSend};
-use openraft_rt_tokio::{
-    TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch,
-};
+use openraft::{AsyncRuntime, Instant, OptionalSend, TokioInstant, TokioRuntime};
 
 /// Waits up to this length serve to batch pending work, so they are not aligned.
 const TIMER_MIN: Duration = Duration::from_millis(2);
 
-/// Tokio's runtime, except that `sleep_until` delays deadlines more than [`TIMER_MIN`] away to the next tick.
+/// Tokio's runtime, except that it delays deadlines more than [`TIMER_MIN`] away to the next tick.
 #[derive(Debug)]
 pub struct TickRuntime(TokioRuntime);
 
@@ -28,10 +24,10 @@ impl AsyncRuntime for TickRuntime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type Mpsc = TokioMpsc;
-    type Watch = TokioWatch;
-    type Oneshot = TokioOneshot;
-    type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -46,12 +42,7 @@ impl AsyncRuntime for TickRuntime {
     }
 
     fn sleep_until(deadline: TokioInstant) -> Self::Sleep {
-        let wait = deadline - TokioInstant::now();
-        let deadline = tokio::time::Instant::now() + wait;
-        tokio::time::sleep_until(match wait > TIMER_MIN {
-            true => tick::at_or_after(deadline),
-            false => deadline,
-        })
+        tokio::time::sleep_until(aligned(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -65,7 +56,7 @@ impl AsyncRuntime for TickRuntime {
         deadline: TokioInstant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        tokio::time::timeout_at(aligned(deadline), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -85,6 +76,16 @@ impl AsyncRuntime for TickRuntime {
         F: Future<Output = T>,
     {
         self.0.block_on(future)
+    }
+}
+
+fn aligned(deadline: TokioInstant) -> tokio::time::Instant {
+    let wait = deadline - TokioInstant::now();
+    let deadline = tokio::time::Instant::now() + wait;
+    if wait > TIMER_MIN {
+        tick::at_or_after(deadline)
+    } else {
+        deadline
     }
 }
 

@@ -34,13 +34,15 @@ pub struct Command {
     pub data: Bytes,
     /// Set if the entry may be synced lazily: the index of the membership in which the leader is the only member. Not stored.
     pub lazy_in: Option<u64>,
+    /// Set in place of `data` on the way to apply: the entries from this index up to this one must be read from the log.
+    pub unread_from: Option<u64>,
 }
 
 impl From<Bytes> for Command {
     fn from(data: Bytes) -> Self {
         Self {
             data,
-            lazy_in: None,
+            ..Self::default()
         }
     }
 }
@@ -64,6 +66,8 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, NodeId>;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, NodeInfo>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = super::tick_runtime::TickRuntime;
@@ -81,11 +85,11 @@ impl openraft::RaftTypeConfig for Types {
 pub type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;
 pub type Vote = openraft::impls::Vote<leader_id_std::LeaderId<u64, NodeId>>;
 pub type LogId = openraft::LogId<CommittedLeaderId>;
-pub type Payload = openraft::EntryPayload<Command, NodeId, NodeInfo>;
+pub type Payload = openraft::EntryPayload<Command, Membership>;
 pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub type Membership = openraft::Membership<NodeId, NodeInfo>;
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, NodeId, NodeInfo>;
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, NodeInfo>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
 /// Delivers the result of a write. It is not an error if the caller has stopped waiting.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
 //! One task for each group watches the consensus library. It publishes the group's status, triggers heartbeats on the node's
-//! tick, triggers snapshots when they are due, and resumes replication to reconnected members. It runs the library's timer only
+//! tick, triggers snapshots when they are due, and resumes replication to reconnected members. It runs the election timer only
 //! while an election may be needed. It raises the fatal signal if the replica cannot continue.
 
 use std::collections::HashSet;
@@ -63,7 +63,7 @@ impl Watcher {
         let mut connected = HashSet::new();
         let between = Duration::from_millis(self.config.heartbeat_ms);
         let (mut heartbeat, mut look) = (tick::interval(between), tick::interval(tick::SLOW));
-        let (mut trimmed, mut is_ticking) = (0, true);
+        let (mut trimmed, mut is_electing) = (0, self.behind.is_none());
         // Replicas count the same entries. Without jitter, all of them would write their snapshots at once.
         let jitter = rand::random_range(0.0..=JITTER_MAX);
         loop {
@@ -86,9 +86,10 @@ impl Watcher {
             // The library answers each request with new metrics, also one that it ignores.
             let pauses = self.snapshot_if_due(&gauges, jitter).await || changed;
             self.trim(&mut trimmed).await;
-            let needs_ticks = !leads && !self.hears_a_leader();
-            if std::mem::replace(&mut is_ticking, needs_ticks) != needs_ticks {
-                self.raft.runtime_config().tick(needs_ticks);
+            let hears_a_leader = self.hears_a_leader();
+            let may_elect = self.behind.is_none() && !hears_a_leader;
+            if std::mem::replace(&mut is_electing, may_elect) != may_elect {
+                self.raft.runtime_config().elect(may_elect);
             }
             let changed = async {
                 if pauses {
@@ -101,7 +102,7 @@ impl Watcher {
                 changed = changed => if changed.is_err() { break self.ended(&Fatal::Panicked) },
                 Ok(()) = connections.changed() => self.resume(&mut connected).await,
                 _ = heartbeat.tick(), if leads && self.has_others() => self.beat(between).await,
-                _ = look.tick(), if !leads && !needs_ticks => {}
+                _ = look.tick(), if hears_a_leader => {}
             }
         }
         self.status
@@ -137,7 +138,6 @@ impl Watcher {
         let has_caught_up = |log: &LogStore| log.is_behind().is_ok_and(|is_behind| !is_behind);
         if self.behind.as_ref().is_some_and(has_caught_up) {
             self.behind = None;
-            self.raft.runtime_config().elect(true);
         }
     }
 

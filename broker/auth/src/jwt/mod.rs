@@ -1,5 +1,7 @@
 //! Login by a JSON Web Token (RFC 7519), as password or as user name. The signature is verified on a blocking thread, and the
 //! claims are read only after that. Nothing of a token is logged.
+//!
+//! The crate `jsonwebtoken` cannot replace this code. It refuses ES512, the algorithm name `Ed25519`, and base64 with padding.
 
 mod claims;
 mod keys;

@@ -4,12 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
+
 /// An IP address or a CIDR network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    prefix: u8,
-}
+pub struct Network(IpNet);
 
 /// Neither an address nor a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -19,31 +18,23 @@ pub struct NoNetwork;
 impl Network {
     /// Whether `ip` is in this network. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(self, ip: IpAddr) -> bool {
-        let differ = match (self.address, ip.to_canonical()) {
-            (IpAddr::V4(ours), IpAddr::V4(theirs)) => {
-                u128::from(ours.to_bits() ^ theirs.to_bits()) << 96
-            }
-            (IpAddr::V6(ours), IpAddr::V6(theirs)) => ours.to_bits() ^ theirs.to_bits(),
+        match (self.0, ip.to_canonical()) {
             // A rule may write an IPv4 network as `::ffff:a.b.c.d`.
-            (IpAddr::V6(ours), IpAddr::V4(theirs)) if ours.to_ipv4_mapped().is_some() => {
-                ours.to_bits() ^ theirs.to_ipv6_mapped().to_bits()
+            (IpNet::V6(network), IpAddr::V4(ip)) if network.addr().to_ipv4_mapped().is_some() => {
+                network.contains(&ip.to_ipv6_mapped())
             }
-            _ => return false,
-        };
-        // Compare only the first `prefix` bits. For prefix 0, the shift by 128 gives `None` and every address matches.
-        differ
-            .checked_shr(128 - u32::from(self.prefix))
-            .is_none_or(|differ| differ == 0)
+            (network, ip) => network.contains(&ip),
+        }
     }
 
     /// The address as it was written, and the length of the prefix.
     pub fn parts(self) -> (IpAddr, u8) {
-        (self.address, self.prefix)
+        (self.0.addr(), self.0.prefix_len())
     }
 
     /// Whether this is the network of all IPv4 or all IPv6 addresses.
     pub fn is_everything(self) -> bool {
-        self.prefix == 0
+        self.0.prefix_len() == 0
     }
 }
 
@@ -51,28 +42,19 @@ impl FromStr for Network {
     type Err = NoNetwork;
 
     fn from_str(text: &str) -> Result<Self, NoNetwork> {
-        let (address, prefix) = match text.split_once('/') {
-            None => (text, None),
-            Some((address, prefix)) => (address, Some(prefix)),
+        // The parser of `IpNet` differs in leading zeros: it would accept `010.0.0.0/8`, and refuse `10.0.0.0/008`.
+        let network = || match text.split_once('/') {
+            None => text.parse::<IpAddr>().ok().map(IpNet::from),
+            Some((_, prefix)) if prefix.starts_with('+') => None,
+            Some((address, prefix)) => IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok(),
         };
-        let address: IpAddr = address.parse().map_err(|_| NoNetwork)?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let digits = |prefix: &&str| prefix.bytes().all(|byte| byte.is_ascii_digit());
-        let prefix = match prefix {
-            None => bits,
-            Some(prefix) => Some(prefix)
-                .filter(digits)
-                .and_then(|prefix| prefix.parse().ok())
-                .filter(|prefix| *prefix <= bits)
-                .ok_or(NoNetwork)?,
-        };
-        Ok(Self { address, prefix })
+        network().map(Self).ok_or(NoNetwork)
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}/{}", self.address, self.prefix)
+        write!(out, "{}", self.0)
     }
 }
 

@@ -100,9 +100,7 @@ impl Group {
                 RaftError::APIError(LibraryInitializeError::NotAllowed(_)) => {
                     InitializeError::NotEmpty
                 }
-                RaftError::APIError(LibraryInitializeError::NotInMembers(_)) => {
-                    InitializeError::NotAMember
-                }
+                RaftError::APIError(_) => InitializeError::NotAMember,
                 RaftError::Fatal(_) => InitializeError::Stopped,
             })
         })
@@ -122,7 +120,11 @@ impl Group {
     /// take it, together with the lazy entries after it.
     pub async fn submit_lazily(&self, data: Bytes) -> Result<Pending, SubmitError> {
         let lazy_in = self.sole_membership();
-        self.submit_command(Command { data, lazy_in }).await
+        self.submit_command(Command {
+            lazy_in,
+            ..Command::from(data)
+        })
+        .await
     }
 
     /// The index of the current membership, if it has only one member.
@@ -406,7 +408,7 @@ impl Group {
     /// Stops the replica. Everything that it has acknowledged is already on disk.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(error) = self.inner.raft.shutdown().await {
+            if let Err(error) = self.inner.raft.try_shutdown().await {
                 tracing::error!(group = %self.inner.id, %error, "the group did not shut down cleanly");
             }
             self.inner.stopped.cancelled().await;

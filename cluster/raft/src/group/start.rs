@@ -34,7 +34,9 @@ impl Inner {
         let snapshots = Arc::new(host.snapshots.group(id)?);
         let progress = Arc::new(Progress::new());
         let stopped = CancellationToken::new();
+        let log = LogStore::new(id, host.journal.clone());
         let applier = Applier::new(
+            log.clone(),
             Arc::clone(&machine),
             Arc::clone(&snapshots),
             Arc::clone(&progress),
@@ -51,7 +53,6 @@ impl Inner {
             urgent: Arc::clone(&urgent),
             holds: holds.clone(),
         };
-        let log = LogStore::new(id, host.journal.clone());
         let seen = log.seen().map_err(|error| unstored(id, error))?;
         let is_behind = log.is_behind().map_err(|error| unstored(id, error))?;
         // After a power cut, the snapshot may hold entries that the log had not synced.

@@ -72,7 +72,13 @@ async fn a_new_membership_syncs_the_lazy_entries_and_outdates_those_under_way() 
     };
     let lazy = |index, membership| {
         let (data, lazy_in) = (Bytes::new(), Some(membership));
-        entry(index, Payload::Normal(Command { data, lazy_in }))
+        entry(
+            index,
+            Payload::Normal(Command {
+                lazy_in,
+                ..Command::from(data)
+            }),
+        )
     };
 
     assert_eq!(log.prepare(&lazy(1, 0)).await.unwrap(), Durability::Lazy);

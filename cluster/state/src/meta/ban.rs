@@ -2,10 +2,11 @@
 //! a new feature level.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use flotte_proto::ban_target::Kind;
 use flotte_proto::{AddBan, BanNetwork, BanRecord};
+use ipnet::IpNet;
 
 /// A ban. Its times are state time, in ms since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,17 +134,7 @@ impl IpNetwork {
     /// The network of the first `prefix` bits of an address. A prefix that is too long means the whole address.
     pub fn new(address: IpAddr, prefix: u8) -> IpNetwork {
         let prefix = prefix.min(bits_of(address));
-        let host_bits = u32::from(bits_of(address) - prefix);
-        let address = match address {
-            IpAddr::V4(v4) => {
-                let mask = u32::MAX.checked_shl(host_bits).unwrap_or(0);
-                IpAddr::V4(Ipv4Addr::from_bits(v4.to_bits() & mask))
-            }
-            IpAddr::V6(v6) => {
-                let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-                IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & mask))
-            }
-        };
+        let address = IpNet::new_assert(address, prefix).network();
         // A masked address is IPv4-mapped only if the prefix covers the first 96 bits.
         let canonical = address.to_canonical();
         IpNetwork {
