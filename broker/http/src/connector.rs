@@ -22,6 +22,7 @@ type Inner = HttpsConnector<Dialer>;
 pub struct Connector {
     inner: Inner,
     dialer: Dialer,
+    limit: Duration,
 }
 
 impl Connector {
@@ -30,7 +31,15 @@ impl Connector {
         let tls = tls.unwrap_or_else(|| ClientTls::with_roots(RootCertStore::empty()));
         let dialer = Dialer::new(proxied);
         let inner = (dialer.clone(), tls.build()).into();
-        Self { inner, dialer }
+        Self {
+            inner,
+            dialer,
+            limit: CONNECT_MAX,
+        }
+    }
+
+    pub(crate) fn within(self, limit: Duration) -> Self {
+        Self { limit, ..self }
     }
 
     /// The header `Proxy-Authorization` that a request to this address needs.
@@ -49,7 +58,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = tokio::time::timeout(CONNECT_MAX, self.inner.call(uri));
+        let connecting = tokio::time::timeout(self.limit, self.inner.call(uri));
         Box::pin(async { connecting.await? })
     }
 }

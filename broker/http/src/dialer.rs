@@ -24,17 +24,17 @@ use tower_service::Service;
 use tracing::warn;
 
 use crate::proxies::Proxies;
-use crate::root_cause;
+use crate::{Failure, root_cause};
 
 /// If a tunnel is not open after this time, a direct connection is tried beside it.
 const HEAD_START: Duration = Duration::from_millis(500);
 
-type Failure = Box<dyn Error + Send + Sync>;
 type Pending<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
 /// Which requests go through the proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `ALL_PROXY`. `NO_PROXY` lists exceptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proxied {
+    None,
     /// Only those with TLS, because the proxy could read the secrets in all others.
     WithTls,
     /// Also those without TLS, unless they go to this machine.
@@ -67,7 +67,11 @@ impl Dialer {
         let mut tcp = HttpConnector::new_with_resolver(Resolver);
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        let proxies = Proxies::read(|name| std::env::var(name).ok());
+        let proxies = Proxies::read(|name| {
+            std::env::var(name)
+                .ok()
+                .filter(|_| proxied != Proxied::None)
+        });
         // Without CAs of the system, each connection to the proxy reports an unknown issuer.
         let tls = proxies
             .has_tls

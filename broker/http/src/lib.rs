@@ -1,17 +1,19 @@
-//! The HTTP client with which a node calls outside services: those for logins and keys, and the collector of traces. It follows
-//! no redirect and repeats no request that was sent. Callers limit the time of a request and the size of its answer.
+//! The HTTP client of Flotte. A node calls services for logins, keys and traces with it, and the commands call a node or Kubernetes.
+//! It follows no redirect and repeats no request that was sent. Callers limit the time of a request and the size of its answer.
 
+pub mod blocking;
 mod connector;
 mod dialer;
 mod headers;
 mod proxies;
 
 use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
-use http_body_util::Full;
+use http_body_util::{Either, Full};
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
@@ -26,9 +28,13 @@ pub const USER_AGENT: &str = concat!("flotte/", env!("CARGO_PKG_VERSION"));
 /// A connection that is idle for this long is closed.
 const IDLE: Duration = Duration::from_secs(30);
 
+/// Why a request has failed. See [`root_cause`].
+pub type Failure = Box<dyn Error + Send + Sync>;
+type Body = Either<Full<Bytes>, blocking::Upload>;
+
 /// Sends requests over connections that it reuses. Clones share them. It is not generic, so hyper's client is compiled once.
 #[derive(Clone)]
-pub struct Pool(legacy::Client<Connector, Full<Bytes>>);
+pub struct Pool(legacy::Client<Connector, Body>);
 
 impl Pool {
     /// Speaks HTTP/1.1, and keeps at most `idle_max` idle connections to each host.
@@ -42,7 +48,8 @@ impl Pool {
     }
 
     pub fn request(&self, request: Request<Bytes>) -> ResponseFuture {
-        self.0.request(request.map(Full::new))
+        self.0
+            .request(request.map(|bytes| Either::Left(Full::new(bytes))))
     }
 }
 
@@ -56,6 +63,18 @@ fn builder() -> legacy::Builder {
 
 /// The innermost error, because the outer ones say little.
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |cause| (*cause).source());
-    causes.last().unwrap_or(error).to_string()
+    causes(error).last().unwrap_or(error).to_string()
+}
+
+/// An error, and then the errors within it.
+pub fn causes<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |cause| {
+        // The `source` of an IO error skips the error that it wraps.
+        match cause.downcast_ref().and_then(io::Error::get_ref) {
+            Some(wrapped) => Some(wrapped),
+            None => (*cause).source(),
+        }
+    })
 }

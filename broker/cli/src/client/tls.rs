@@ -1,13 +1,11 @@
 //! The TLS settings of the commands, from their flags.
 
 use std::io;
-use std::sync::Arc;
 
 use flotte_config::SetupError;
 use flotte_transport::{ClientTls, Session};
-use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, ServerName};
-use ureq::tls::{Certificate, TlsConfig};
 
 use super::ClientError;
 use super::options::{Access, ConnectOptions};
@@ -44,14 +42,11 @@ pub fn settings(access: &Access) -> Result<Option<ClientTls>, ClientError> {
     Ok(Some(tls.alpn(if access.ws { "http/1.1" } else { "mqtt" })))
 }
 
-/// The settings of an HTTP client that trusts these CAs. `ureq` does not take those of rustls.
-pub fn for_ureq(authorities: &[CertificateDer<'_>]) -> TlsConfig {
-    let roots = authorities.iter();
-    let roots = roots.map(|root| Certificate::from_der(root).to_owned());
-    TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(default_provider()))
-        .root_certs(roots.into())
-        .build()
+/// The settings of an HTTP client that trusts these CAs.
+pub fn for_http(authorities: &[CertificateDer<'_>]) -> ClientTls {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities.iter().cloned());
+    ClientTls::with_roots(roots)
 }
 
 impl From<SetupError> for ClientError {

@@ -6,21 +6,24 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotte_api::{Exit, Failure};
+use flotte_http::blocking::Client;
+use flotte_http::root_cause;
 use flotte_text::text_file;
-use flotte_transport::{ClientTls, authorities};
+use flotte_transport::authorities;
+use http::{Request, StatusCode, request};
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 use tungstenite::{ClientRequestBuilder, HandshakeError, Message};
-use ureq::http::{Response, StatusCode};
-use ureq::{Agent, Body};
 
 use crate::client::{ClientError, tls};
 
 /// Where the kubelet puts the files of the service account.
 const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const BYTES_MAX: usize = 4 << 20;
+const ANSWER_BYTES_MAX: usize = 10 << 20;
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// In this protocol the first byte of a message names its stream. The last stream carries the result as a `Status` object.
 const EXEC_PROTOCOL: &str = "v4.channel.k8s.io";
@@ -91,9 +94,11 @@ impl ApiServer {
             "type": kind,
             "stringData": files,
         });
-        let request = self.agent().post(self.url("https", "api/v1", "secrets"));
-        let answer = request.header("Authorization", bearer()?).send_json(secret);
-        Ok(self.read(answer, StatusCode::CONFLICT)?.is_some())
+        let request = Request::post(self.url("https", "api/v1", "secrets"))
+            .header("Content-Type", "application/json");
+        Ok(self
+            .call(request, secret.to_string().into(), StatusCode::CONFLICT)?
+            .is_some())
     }
 
     /// The number of pods that a StatefulSet asks for, or `None` if it does not exist.
@@ -167,22 +172,11 @@ impl ApiServer {
         format!("{scheme}://{address}/{group}/namespaces/{namespace}/{path}")
     }
 
-    fn agent(&self) -> Agent {
-        let config = Agent::config_builder()
-            .tls_config(tls::for_ureq(&self.roots))
-            .proxy(None)
-            .http_status_as_error(false)
-            .timeout_global(Some(ANSWER_TIMEOUT));
-        config.build().new_agent()
-    }
-
     fn connect(
         &self,
         limit: Duration,
     ) -> Result<StreamOwned<ClientConnection, TcpStream>, Box<dyn std::error::Error>> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.roots.clone());
-        let config = ClientTls::with_roots(roots).build();
+        let config = tls::for_http(&self.roots).build();
         let tls = ClientConnection::new(config.into(), ServerName::try_from(self.host.clone())?)?;
         let address = self.address.to_socket_addrs()?.next();
         let socket = TcpStream::connect_timeout(&address.ok_or("no address")?, ANSWER_TIMEOUT)?;
@@ -191,26 +185,32 @@ impl ApiServer {
     }
 
     fn get(&self, group: &str, path: &str) -> Result<Option<Value>, HookError> {
-        let request = self.agent().get(self.url("https", group, path));
-        let answer = request.header("Authorization", bearer()?).call();
-        self.read(answer, StatusCode::NOT_FOUND)
+        self.call(
+            Request::get(self.url("https", group, path)),
+            Bytes::new(),
+            StatusCode::NOT_FOUND,
+        )
     }
 
     /// The object in a successful answer, or `None` for the status `harmless`.
-    fn read(
+    fn call(
         &self,
-        answer: Result<Response<Body>, ureq::Error>,
+        request: request::Builder,
+        body: Bytes,
         harmless: StatusCode,
     ) -> Result<Option<Value>, HookError> {
-        let mut answer = answer.map_err(|why| self.unreachable(why))?;
-        let body = answer.body_mut().read_to_vec();
-        let body = body.map_err(|why| self.unreachable(why))?;
+        let request = request.header("Authorization", bearer()?).body(body);
+        let request = request.map_err(|why| self.unreachable(why))?;
+        let client = Client::tcp(Some(tls::for_http(&self.roots)), ANSWER_TIMEOUT);
+        let answer = client.fetch(request, ANSWER_TIMEOUT, ANSWER_BYTES_MAX);
+        let answer = answer.map_err(|why| self.unreachable(root_cause(&*why)))?;
+        let body = answer.body();
         match answer.status() {
             status if status == harmless => Ok(None),
             status if status.is_success() => {
-                serde_json::from_slice(&body).map_err(|why| self.unreachable(why))
+                serde_json::from_slice(body).map_err(|why| self.unreachable(why))
             }
-            status => Err(HookError::Failed(refusal(status, &body))),
+            status => Err(HookError::Failed(refusal(status, body))),
         }
     }
 

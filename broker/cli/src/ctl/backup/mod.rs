@@ -106,7 +106,7 @@ fn download(
     out: &mut dyn Write,
     progress: &Progress,
 ) -> Result<Backup, CtlError> {
-    let mut body = api.stream("GET", "/backup", ())?;
+    let mut body = api.stream("GET", "/backup", None)?;
     let (mut verifier, mut piece, mut total) = (Verifier::default(), vec![0; PIECE_BYTES], 0);
     // A broken connection shows below, as a file without its end.
     while let Ok(bytes @ 1..) = body.read(&mut piece) {

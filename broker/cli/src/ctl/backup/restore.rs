@@ -9,7 +9,6 @@ use flotte_api::Exit;
 use flotte_api::backup::{Backup, Items, RestoreLine, RestoreState, Restored};
 use flotte_cluster_backup::Verifier;
 use serde_json::json;
-use ureq::SendBody;
 
 use super::transfer::{Progress, STANDARD, file_error, items, size, summary, watched};
 use crate::ctl::http::{Api, CtlError};
@@ -64,7 +63,7 @@ impl Arguments {
 }
 
 fn undo(api: &Api) -> Result<RestoreState, CtlError> {
-    let answer = api.stream("DELETE", "/restore", ())?;
+    let answer = api.stream("DELETE", "/restore", None)?;
     serde_json::from_reader(answer).map_err(|error| api.unexpected(&error))
 }
 
@@ -79,14 +78,14 @@ fn restore(api: &Api, source: &mut Source<'_>, asked: &Arguments) -> Result<Rest
     }
     // Ask first, so that a refusal does not come after a long upload.
     let id = source.verifier.id().unwrap_or_default();
-    api.stream("GET", &format!("/restore?backup={id:016x}"), ())?;
+    api.stream("GET", &format!("/restore?backup={id:016x}"), None)?;
     let mut path = format!("/restore?over_limits={}", asked.over_limits);
     // Earlier releases refuse a parameter that they do not know.
     if asked.without_device_topics {
         path += "&without_device_topics=true";
     }
     let mut whole = start.as_slice().chain(&mut *source);
-    let answer = api.stream("POST", &path, SendBody::from_reader(&mut whole));
+    let answer = api.stream("POST", &path, Some(&mut whole));
     let answer = source.failure.take().map_or(answer, Err)?;
     for line in BufReader::new(answer).lines().map_while(Result::ok) {
         match serde_json::from_str(&line).map_err(|error| api.unexpected(&error))? {

@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use flotte_config::SetupError;
 use flotte_text::text_file;
-use flotte_transport::authorities;
+use flotte_transport::{ClientTls, authorities};
 use rustls::CertificateError;
-use ureq::tls::TlsConfig;
 
 use crate::client::{ClientError, tls};
 
@@ -59,11 +58,11 @@ impl Credentials {
     }
 
     /// The settings for an https URL.
-    pub fn tls(&self) -> Result<TlsConfig, CredentialsError> {
+    pub fn tls(&self) -> Result<ClientTls, CredentialsError> {
         let file = self.cafile.clone();
         let file = file.or_else(|| variable("FLOTTE_CAFILE").map(PathBuf::from));
         match authorities("--cafile", file.as_deref()) {
-            Ok(trusted) => Ok(tls::for_ureq(&trusted)),
+            Ok(trusted) => Ok(tls::for_http(&trusted)),
             Err(SetupError::NoAuthorities { .. }) => Err(CredentialsError::NoAuthorities),
             Err(error) => Err(CredentialsError::Authorities(error.into())),
         }
@@ -71,12 +70,9 @@ impl Credentials {
 }
 
 /// Explains an error of the TLS handshake. Returns `None` for any other error.
-pub fn explain_tls(error: &ureq::Error) -> Option<String> {
-    let error: &rustls::Error = match error {
-        ureq::Error::Rustls(error) => error,
-        ureq::Error::Io(error) => error.get_ref()?.downcast_ref()?,
-        _ => return None,
-    };
+pub fn explain_tls(error: &flotte_http::Failure) -> Option<String> {
+    let error: &rustls::Error =
+        flotte_http::causes(&**error).find_map(|cause| cause.downcast_ref())?;
     Some(match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "no trusted CA has signed its certificate: pass the CA of `admin.tls.cert` with --cafile".into()

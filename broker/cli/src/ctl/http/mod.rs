@@ -2,33 +2,31 @@
 
 pub(crate) mod credentials;
 pub(crate) mod rejection;
-pub(crate) mod resolver;
-mod socket;
 
+use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use flotte_api::status::Ready;
 use flotte_api::{Exit, Failure, SOCKET};
+use flotte_http::blocking::{Client, Download, is_malformed};
 use flotte_transport::unix_socket;
+use http::{Request, StatusCode, Uri, request};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use ureq::Agent;
-use ureq::config::Config;
-use ureq::http::StatusCode;
-use ureq::tls::TlsConfig;
-use ureq::unversioned::transport::DefaultConnector;
 
 use super::http::credentials::{Credentials, CredentialsError, explain_tls};
 use super::http::rejection::Rejection;
-use super::http::socket::SocketConnector;
 
 /// The default timeout of a request.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Used if no node is specified and the local socket is unreachable.
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 /// The size limit of a response body.
-const ANSWER_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +88,7 @@ pub enum Target {
 
 /// The admin API of one node.
 pub struct Api {
-    agent: Agent,
+    client: Client,
     /// Without a slash at the end.
     url: String,
     /// The unix socket to use. With `None`, requests go to `url`.
@@ -121,8 +119,8 @@ impl Api {
             }
         };
         let tls = match url.split_once("://") {
-            Some(("http", _)) => TlsConfig::default(),
-            Some(("https", _)) => credentials.tls()?,
+            Some(("http", _)) => None,
+            Some(("https", _)) => Some(credentials.tls()?),
             _ => {
                 return Err(CtlError::BadUrl {
                     url: url.to_owned(),
@@ -131,7 +129,7 @@ impl Api {
             }
         };
         Ok(Self {
-            agent: Agent::with_parts(config(tls), DefaultConnector::new(), resolver::HostResolver),
+            client: Client::tcp(tls, ANSWER_TIMEOUT),
             url: url.trim_end_matches('/').to_owned(),
             socket: None,
             no_socket,
@@ -140,9 +138,8 @@ impl Api {
     }
 
     fn at_socket(path: PathBuf) -> Self {
-        let (config, connector) = (config(TlsConfig::default()), SocketConnector(path.clone()));
         Self {
-            agent: Agent::with_parts(config, connector, resolver::HostResolver),
+            client: Client::socket(path.clone()),
             url: "http://127.0.0.1".to_owned(),
             socket: Some(path),
             no_socket: None,
@@ -160,8 +157,7 @@ impl Api {
 
     /// `GET /healthz`: succeeds if the node is alive.
     pub fn alive(&self) -> Result<(), CtlError> {
-        let answer = self.agent.get(format!("{}/healthz", self.url)).call();
-        match self.answer(answer)?.trim() {
+        match self.accepted(self.probe("/healthz")?)?.trim() {
             "alive" => Ok(()),
             _ => Err(self.unexpected(&"/healthz does not say \"alive\"")),
         }
@@ -169,11 +165,10 @@ impl Api {
 
     /// `GET /readyz`: whether the node serves clients, and why not.
     pub fn ready(&self) -> Result<Ready, CtlError> {
-        let answer = self.agent.get(format!("{}/readyz", self.url)).call();
-        let text = match &answer {
+        let text = match self.probe("/readyz")? {
             // The port expects TLS, and says so.
-            Ok(head) if head.status() == StatusCode::BAD_REQUEST => self.answer(answer)?,
-            _ => self.read(answer)?.1,
+            answer @ (StatusCode::BAD_REQUEST, _) => self.accepted(answer)?,
+            (_, text) => text,
         };
         self.parse(&text)
     }
@@ -188,14 +183,12 @@ impl Api {
     }
 
     fn get_text(&self, path: &str, query: &[(&str, &str)]) -> Result<String, CtlError> {
-        let mut request = self
-            .agent
-            .get(self.url_of(path))
-            .query_pairs(query.iter().copied());
-        if let Some(authorization) = &self.authorization {
-            request = request.header("Authorization", authorization);
+        let mut path = path.to_owned();
+        for (name, value) in query {
+            let separator = if path.contains('?') { '&' } else { '?' };
+            path += &format!("{separator}{name}={}", path_segment(value));
         }
-        self.answer(request.call())
+        self.accepted(self.fetch(self.request("GET", &path), Bytes::new(), ANSWER_TIMEOUT)?)
     }
 
     /// `POST /api/v1{path}` with a JSON document.
@@ -214,26 +207,16 @@ impl Api {
     }
 
     fn post_text(&self, path: &str, body: &Value, limit: Duration) -> Result<String, CtlError> {
-        let mut request = self
-            .agent
-            .post(self.url_of(path))
-            .config()
-            .timeout_global(Some(limit))
-            .build()
-            .content_type("application/json");
-        if let Some(authorization) = &self.authorization {
-            request = request.header("Authorization", authorization);
-        }
-        self.answer(request.send(body.to_string()))
+        let request = self
+            .request("POST", path)
+            .header("Content-Type", "application/json");
+        self.accepted(self.fetch(request, body.to_string().into(), limit)?)
     }
 
     /// `DELETE /api/v1{path}`.
     pub fn delete(&self, path: &str) -> Result<(), CtlError> {
-        let mut request = self.agent.delete(self.url_of(path));
-        if let Some(authorization) = &self.authorization {
-            request = request.header("Authorization", authorization);
-        }
-        self.answer(request.call()).map(|_| ())
+        let answer = self.fetch(self.request("DELETE", path), Bytes::new(), ANSWER_TIMEOUT)?;
+        self.accepted(answer).map(drop)
     }
 
     /// A request to `/api/v1{path}` whose body and answer are streams. Only connecting has a timeout.
@@ -241,71 +224,106 @@ impl Api {
         &self,
         method: &str,
         path: &str,
-        body: impl ureq::AsSendBody,
-    ) -> Result<ureq::BodyReader<'static>, CtlError> {
-        let mut request = ureq::http::Request::get(self.url_of(path)).method(method);
-        if let Some(authorization) = &self.authorization {
-            request = request.header("Authorization", authorization);
+        body: Option<&mut dyn Read>,
+    ) -> Result<Download, CtlError> {
+        let request = self.with_body(self.request(method, path), body)?;
+        let (head, body) = self
+            .client
+            .stream(request)
+            .map_err(|why| self.failed(&why))?
+            .into_parts();
+        if head.status.is_success() {
+            return Ok(body);
         }
-        let request = request.body(body);
-        let answer = request.map_err(ureq::Error::from).and_then(|request| {
-            let config = self.agent.configure_request(request).timeout_global(None);
-            let request = config.timeout_connect(Some(ANSWER_TIMEOUT)).build();
-            self.agent.run(request)
-        });
-        match answer {
-            Ok(answer) if answer.status().is_success() => Ok(answer.into_body().into_reader()),
-            failed => Err(self.unexpected(&self.answer(failed)?)),
-        }
+        // The status is enough if its explanation cannot be read.
+        let text = std::io::read_to_string(body.take(ANSWER_BYTES_MAX as u64)).unwrap_or_default();
+        Err(self.rejected(head.status, &text))
     }
 
     fn parse<T: DeserializeOwned>(&self, text: &str) -> Result<T, CtlError> {
         serde_json::from_str(text).map_err(|error| self.unexpected(&error))
     }
 
-    fn url_of(&self, path: &str) -> String {
-        format!("{}/api/v1{path}", self.url)
+    fn request(&self, method: &str, path: &str) -> request::Builder {
+        let request = Request::get(format!("{}/api/v1{path}", self.url)).method(method);
+        match &self.authorization {
+            Some(authorization) => request.header("Authorization", authorization),
+            None => request,
+        }
     }
 
-    /// Returns the body of a successful response. Any other status becomes an error with the node's explanation.
-    fn answer(
+    /// A probe needs no token.
+    fn probe(&self, path: &str) -> Result<(StatusCode, String), CtlError> {
+        self.fetch(
+            Request::get(format!("{}{path}", self.url)),
+            Bytes::new(),
+            ANSWER_TIMEOUT,
+        )
+    }
+
+    /// Returns the status and body of any response.
+    fn fetch(
         &self,
-        answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
-    ) -> Result<String, CtlError> {
-        let (status, text) = self.read(answer)?;
-        if status.is_success() {
-            return Ok(text);
+        request: request::Builder,
+        body: Bytes,
+        limit: Duration,
+    ) -> Result<(StatusCode, String), CtlError> {
+        let answer = self
+            .client
+            .fetch(self.with_body(request, body)?, limit, ANSWER_BYTES_MAX);
+        let answer = answer.map_err(|why| self.failed(&why))?;
+        Ok((
+            answer.status(),
+            String::from_utf8_lossy(answer.body()).into(),
+        ))
+    }
+
+    fn with_body<B>(&self, mut request: request::Builder, body: B) -> Result<Request<B>, CtlError> {
+        let has_token = request
+            .headers_ref()
+            .is_some_and(|all| all.contains_key("Authorization"));
+        if let Some(login) = request
+            .uri_ref()
+            .and_then(basic_login)
+            .filter(|_| !has_token)
+        {
+            request = request.header("Authorization", login);
         }
-        let why = Rejection::new(&self.target(), status, &text);
-        Err(match status {
-            StatusCode::NOT_FOUND => CtlError::Unknown(why),
-            _ => CtlError::Rejected(why),
+        request.body(body).map_err(|error| CtlError::BadUrl {
+            url: self.url.clone(),
+            reason: error.to_string(),
         })
     }
 
-    /// Reads the status and body of any response.
-    fn read(
-        &self,
-        answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
-    ) -> Result<(StatusCode, String), CtlError> {
-        let failed = |error: ureq::Error| match error {
-            ureq::Error::BadUri(_) | ureq::Error::Http(_) => CtlError::BadUrl {
-                url: self.url.clone(),
-                reason: error.to_string(),
+    /// Returns the body of a successful response. Any other status becomes an error with the node's explanation.
+    fn accepted(&self, (status, text): (StatusCode, String)) -> Result<String, CtlError> {
+        if status.is_success() {
+            Ok(text)
+        } else {
+            Err(self.rejected(status, &text))
+        }
+    }
+
+    fn rejected(&self, status: StatusCode, text: &str) -> CtlError {
+        let why = Rejection::new(&self.target(), status, text);
+        match status {
+            StatusCode::NOT_FOUND => CtlError::Unknown(why),
+            _ => CtlError::Rejected(why),
+        }
+    }
+
+    fn failed(&self, failure: &flotte_http::Failure) -> CtlError {
+        let cause = flotte_http::root_cause(&**failure);
+        if is_malformed(failure) {
+            return self.unexpected(&cause);
+        }
+        CtlError::Unreachable {
+            url: self.target(),
+            reason: match &self.no_socket {
+                Some(why) => format!("{cause} (also tried {why})"),
+                None => explain_tls(failure).unwrap_or(cause),
             },
-            ureq::Error::Protocol(_) => self.unexpected(&error),
-            _ => CtlError::Unreachable {
-                url: self.target(),
-                reason: match &self.no_socket {
-                    Some(why) => format!("{error} (also tried {why})"),
-                    None => explain_tls(&error).unwrap_or_else(|| error.to_string()),
-                },
-            },
-        };
-        let mut answer = answer.map_err(failed)?;
-        let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX);
-        let text = body.read_to_string().map_err(failed)?;
-        Ok((answer.status(), text))
+        }
     }
 
     /// Builds the error for a response that does not look like a Flotte node's.
@@ -317,17 +335,14 @@ impl Api {
     }
 }
 
-fn config(tls: TlsConfig) -> Config {
-    Agent::config_builder()
-        .tls_config(tls)
-        .http_status_as_error(false)
-        .timeout_global(Some(ANSWER_TIMEOUT))
-        // A redirect would lead to an address that the user has not named.
-        .max_redirects(0)
-        // Ignore proxy settings: the admin port is never behind a forward proxy.
-        .proxy(None)
-        .user_agent(concat!("flotte/", env!("CARGO_PKG_VERSION")))
-        .build()
+/// The header for `USER:PASSWORD@` in a URL. A reverse proxy may ask for it.
+fn basic_login(uri: &Uri) -> Option<String> {
+    let (login, _) = uri.authority()?.as_str().rsplit_once('@')?;
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    Some(format!(
+        "Basic {}",
+        STANDARD.encode(format!("{user}:{password}"))
+    ))
 }
 
 /// Percent-encodes a text, such as a client identifier, as a URL path segment.

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use flotte_api::problem::Problem;
+use http::StatusCode;
 use serde_json::{Value, json};
-use ureq::http::StatusCode;
 
 use super::CtlError;
 
