@@ -16,6 +16,7 @@ use rustls::{
     SupportedProtocolVersion,
 };
 
+use super::key_exchange;
 use super::pem;
 use super::server_verifier::Servers;
 use super::signatures::Signatures;
@@ -114,9 +115,10 @@ impl ClientTls {
     }
 
     pub fn build(self) -> ClientConfig {
-        let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_protocol_versions(&self.versions)
-            .expect("the default provider supports every version");
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(key_exchange::client_provider()))
+                .with_protocol_versions(&self.versions)
+                .expect("the default provider supports every version");
         let builder = match self.verification {
             Verification::Roots(roots) => builder.with_root_certificates(roots),
             Verification::Verifier(verifier) => builder
@@ -127,6 +129,7 @@ impl ClientTls {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         };
+        config.kx_selector = &key_exchange::OneShare;
         config.alpn_protocols = self.alpn;
         config
     }

@@ -1,13 +1,17 @@
-//! Reads from the ClientHello what rustls ignores or refuses: the size of the records that the client takes, and its server name.
+//! Reads from the ClientHello what rustls ignores or refuses: the size of the records that the client takes, its server name, and
+//! the order of its key exchange groups.
 
 use std::ops::Range;
+
+use rustls::NamedGroup;
 
 /// The type of the records with which every handshake begins.
 pub const HANDSHAKE: u8 = 0x16;
 const CLIENT_HELLO: u8 = 1;
-/// The extensions of RFC 6066 and of RFC 8449.
+/// The extensions of RFC 6066, RFC 8446 and RFC 8449.
 const SERVER_NAME: usize = 0;
 const MAX_FRAGMENT_LENGTH: usize = 1;
+const SUPPORTED_GROUPS: usize = 10;
 const RECORD_SIZE_LIMIT: usize = 28;
 pub const HEADER_BYTES: usize = 5;
 /// The largest content of a record, and the smallest limit that a client may name.
@@ -38,6 +42,13 @@ pub fn record_size_limit(hello: &[u8]) -> Option<usize> {
     (RECORD_BYTES_MIN..RECORD_BYTES_MAX)
         .contains(&bytes)
         .then_some(bytes)
+}
+
+/// The key exchange groups of the client, its favourite first.
+pub fn groups(hello: &[u8]) -> impl Iterator<Item = NamedGroup> {
+    let list = extension(hello, SUPPORTED_GROUPS).and_then(|mut data| vector(&mut data, 2));
+    let (codes, _) = list.unwrap_or_default().as_chunks();
+    codes.iter().map(|code| u16::from_be_bytes(*code).into())
 }
 
 /// Where the server name is.

@@ -7,6 +7,7 @@ mod config;
 mod fields;
 mod flight;
 mod hello;
+mod key_exchange;
 mod node_verifier;
 mod nodes;
 mod openssl_name;

@@ -18,7 +18,7 @@ use super::resumption::Opening;
 use super::settings::{CurrentSettings, TlsSettings};
 use super::steps::{Step, Traffic, fill, step, write_step};
 use super::verifier::{Clients, advice};
-use super::{flight, hello, port_in_name};
+use super::{flight, hello, key_exchange, port_in_name};
 
 /// Maximum bytes buffered for an incomplete record or handshake message. A record is at most slightly over 16 KiB, and no
 /// legitimate ClientHello or certificate chain reaches this limit.
@@ -240,9 +240,12 @@ impl Session {
         };
         let mut first = std::mem::take(&mut self.incoming);
         let hello = first.get_mut(hello::HEADER_BYTES..).unwrap_or_default();
-        let mut adapted = port_in_name::hide(hello)
-            .then(|| terms.with_port_in_name())
-            .transpose()?;
+        let special = port_in_name::hide(hello).then(port_in_name::provider);
+        let provider = special.as_ref().unwrap_or(terms.config.crypto_provider());
+        let provider = key_exchange::narrowed(provider, hello::groups(hello))
+            .map(Arc::new)
+            .or(special);
+        let mut adapted = provider.map(|one| terms.with_provider(one)).transpose()?;
         // Mbed TLS asks for small fragments, but cannot join a handshake message that was cut. rustls would cut those, too.
         self.fragment_bytes = hello::max_fragment_length(hello);
         if let Some(bytes) = hello::record_size_limit(hello) {
@@ -624,7 +627,7 @@ mod tests {
                     };
                 let shown = [&new, &new, &old].map(certified).to_vec();
                 let client =
-                    ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+                    ClientConfig::builder_with_provider(key_exchange::client_provider().into())
                         .with_protocol_versions(&[version])
                         .unwrap()
                         .with_root_certificates(roots(&server.cert))
@@ -676,16 +679,50 @@ mod tests {
     }
 
     #[test]
-    fn bulk_data_may_arrive_with_the_end_of_the_handshake() {
-        // The second case forces a HelloRetryRequest.
-        for group in [None, Some(NamedGroup::secp384r1)] {
-            let (server, device) = (Judging::new(&TLS13), certificate("device"));
-            let client = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
-                .with_protocol_versions(&[&TLS13])
+    fn the_first_key_exchange_group_of_the_client_is_used_without_a_second_hello() {
+        for (version, first) in [
+            (&TLS12, 0),
+            (&TLS12, 1),
+            (&TLS13, 0),
+            (&TLS13, 1),
+            (&TLS13, 2),
+            (&TLS13, 3),
+        ] {
+            let (server, device) = (Judging::new(version), certificate("device"));
+            let mut provider = key_exchange::client_provider();
+            provider.kx_groups.rotate_left(first);
+            let wanted = provider.kx_groups[0].name();
+            let client = ClientConfig::builder_with_provider(provider.into())
+                .with_protocol_versions(&[version])
                 .unwrap()
                 .with_root_certificates(roots(&server.cert))
                 .with_client_auth_cert(vec![device.0.clone()], device.1)
                 .unwrap();
+            let mut pair = Pair::new(&server.trusting(&device.0, None), &client.into());
+            pair.run(100);
+            let Side::Server(connection) = &pair.server.connection else {
+                unreachable!("this is the server side");
+            };
+            assert_eq!(
+                connection.negotiated_key_exchange_group().unwrap().name(),
+                wanted
+            );
+            assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
+        }
+    }
+
+    #[test]
+    fn bulk_data_may_arrive_with_the_end_of_the_handshake() {
+        // The second case forces a HelloRetryRequest.
+        for group in [None, Some(NamedGroup::secp384r1)] {
+            let (server, device) = (Judging::new(&TLS13), certificate("device"));
+            let client =
+                ClientConfig::builder_with_provider(key_exchange::client_provider().into())
+                    .with_protocol_versions(&[&TLS13])
+                    .unwrap()
+                    .with_root_certificates(roots(&server.cert))
+                    .with_client_auth_cert(vec![device.0.clone()], device.1)
+                    .unwrap();
             let mut pair = Pair::new(&server.trusting(&device.0, group), &client.into());
             pair.first = &[7; TRANSCRIPT_BYTES_MAX];
             pair.run(1 << 20);
@@ -720,7 +757,7 @@ mod tests {
             .with_no_client_auth()
             .with_single_cert(vec![cert.clone()], key)
             .unwrap();
-        let client = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+        let client = ClientConfig::builder_with_provider(key_exchange::client_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots(&cert))

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, ProducesTickets};
 
-use super::port_in_name;
 use super::verifier::Clients;
 
 /// The settings for new TLS sessions.
@@ -32,9 +32,12 @@ impl TlsSettings {
         }
     }
 
-    /// These settings for a client whose server name has a hidden port.
-    pub fn with_port_in_name(&self) -> Result<TlsSettings, rustls::Error> {
-        let (usual, provider) = (&self.config, port_in_name::provider());
+    /// These settings with other cipher suites or key exchange groups.
+    pub fn with_provider(
+        &self,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<TlsSettings, rustls::Error> {
+        let usual = &self.config;
         let builder =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let builder = match &self.clients {
