@@ -329,9 +329,9 @@ impl Group {
         })
     }
 
-    /// Replaces the voters. The new voters must be members already, and removed voters become learners. The change takes two
-    /// commits, and this future proposes the second. If it is dropped before that, the group stays joint
-    /// ([`GroupStatus::joint`]). One more commit then leads to either the old or the new voters.
+    /// Replaces the voters. The new voters must be members already, and removed voters become learners. If an old and a new
+    /// majority can be disjoint, the change takes two commits, and this future proposes the second. If it is dropped before that,
+    /// the group stays joint ([`GroupStatus::joint`]). One more commit then leads to either the old or the new voters.
     pub fn change_voters(
         &self,
         voters: BTreeSet<NodeId>,

@@ -489,6 +489,8 @@ async fn remove_and_return(remove: impl AsyncFnOnce(&Node)) {
     assert_eq!(node.journal.first_index(GROUP), None);
     cluster.kill(former).await;
     cluster.run(former).await;
+    // After a start, a replica grants no vote for the time of a lease.
+    tokio::time::sleep(Duration::from_millis(cluster.config.election_max_ms + 1)).await;
     // The replica may have acknowledged committed entries, so it must not vote for a candidate that lacks them.
     for (index, grants) in [(last - 1, false), (last, true)] {
         let ask = proto::VoteRequest {

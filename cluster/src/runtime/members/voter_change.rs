@@ -144,14 +144,19 @@ mod tests {
         }
     }
 
-    /// Starts to change the voters from nodes 1-2 to nodes 1-3, and stops between the two commits.
+    /// Starts to change the voters from node 1 to nodes 1-3, and stops between the two commits.
     async fn cut_change() -> Cluster {
         let cluster = Cluster::start(3, quick()).await;
-        cluster.found(&[1, 2]).await;
+        cluster.found(&[1]).await;
         let leader = cluster.leader().await;
         until(leader, "founded", |status| !status.is_changing).await;
-        let info = cluster.info(3);
-        leader.group.add_learner(NodeId(3), info).await.unwrap();
+        for id in [2, 3] {
+            leader
+                .group
+                .add_learner(NodeId(id), cluster.info(id))
+                .await
+                .unwrap();
+        }
         let mut change = Box::pin(leader.group.change_voters(ids(&[1, 2, 3])));
         // One poll requests the first commit. Dropping the future prevents the second.
         assert!(futures::poll!(&mut change).is_pending());
@@ -170,8 +175,8 @@ mod tests {
         };
         let mut cluster = cut_change().await;
         settle(&cluster, &goal).await;
-        // The group now survives the loss of any node. In the joint state it needed both node 1 and node 2.
-        cluster.kill(2).await;
+        // The group now survives the loss of any node. In the joint state it needed node 1.
+        cluster.kill(1).await;
         cluster.propose("after").await;
         cluster.stop().await;
     }

@@ -40,7 +40,7 @@ pub enum Next {
     Wait,
     /// Add a learner.
     Add(NodeId),
-    /// Make these nodes the voters. This takes one commit from a joint configuration, otherwise two.
+    /// Make these nodes the voters. This takes one commit from a joint configuration, otherwise up to two.
     Vote(BTreeSet<NodeId>),
     /// Transfer leadership, because this node will lose its vote. The new leader continues. `None` means any suitable voter.
     HandOver(Option<NodeId>),
