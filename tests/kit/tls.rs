@@ -157,7 +157,7 @@ impl Authority {
     }
 
     fn sign(&self, params: CertificateParams) -> Identity {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
         Identity {
             cert: cert.der().clone(),
@@ -285,7 +285,10 @@ fn authority_params(name: &str) -> (CertificateParams, KeyPair) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.distinguished_name.push(DnType::CommonName, name);
-    (params, KeyPair::generate().expect("a key"))
+    (
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+    )
 }
 
 fn client_params(name: &str, serial: u64) -> CertificateParams {

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 
 use crate::dev_certs::{
-    CertsError, NODE_NAME, authority_params, params_of, signed_pair, write_all,
+    CertsError, NODE_NAME, authority_params, new_key, params_of, signed_pair, write_all,
 };
 
 const AUTHORITY_DAYS: u16 = 20 * 365;
@@ -68,7 +68,7 @@ impl Arguments {
 fn authority(dir: &Path) -> Result<(Issuer<'static, KeyPair>, Vec<File>), CertsError> {
     let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca.key"));
     if !cert_path.exists() && !key_path.exists() {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let params = params_for(&key)?;
         let files = vec![
             ("ca.pem".into(), params.self_signed(&key)?.pem()),

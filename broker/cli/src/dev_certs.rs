@@ -113,7 +113,7 @@ pub fn generate(
     days: u16,
 ) -> Result<Vec<(String, String)>, rcgen::Error> {
     let params = authority_params(&format!("{ca_name} {:08x}", rand::random::<u32>()), days)?;
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(params, new_key()?)?;
     let mut files = vec![
         ("ca.pem".into(), ca.pem()),
         ("ca.key".into(), ca.key().serialize_pem()),
@@ -148,7 +148,7 @@ pub(crate) fn signed_pair(
     usages: Vec<ExtendedKeyUsagePurpose>,
     ca: &Issuer<'_, KeyPair>,
 ) -> Result<[(String, String); 2], rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     (params.is_ca, params.extended_key_usages) = (IsCa::ExplicitNoCa, usages);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Python refuses a certificate without this extension.
@@ -157,6 +157,11 @@ pub(crate) fn signed_pair(
         (format!("{name}.pem"), params.signed_by(&key, ca)?.pem()),
         (format!("{name}.key"), key.serialize_pem()),
     ])
+}
+
+/// P-256, because small devices often lack the library's default, P-384.
+pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 pub(crate) fn params_of(

@@ -371,7 +371,11 @@ mod tests {
 
     fn authority() -> Authority {
         let params = authority_params("root", 1);
-        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+        CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap()
     }
 
     fn authority_params(name: &str, serial: u64) -> CertificateParams {
@@ -410,7 +414,7 @@ mod tests {
     }
 
     fn certificate(authority: &Authority) -> (String, String) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         let cert = params.signed_by(&key, authority).unwrap();
         (cert.pem(), key.serialize_pem())
@@ -598,7 +602,7 @@ mod tests {
         }
         let other = CertifiedIssuer::self_signed(
             authority_params("other", 2),
-            KeyPair::generate().unwrap(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
         );
         let both = format!(
             "\u{feff}{}{}",
@@ -656,7 +660,7 @@ mod tests {
     fn device(authority: &Authority, serial: u64) -> CertificateDer<'static> {
         let mut params = CertificateParams::default();
         params.serial_number = Some(SerialNumber::from(serial));
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         params.signed_by(&key, authority).unwrap().der().clone()
     }
 
@@ -713,7 +717,7 @@ mod tests {
     fn each_issuer_of_client_certificates_needs_a_crl() {
         let fixture = fixture();
         let root = &fixture.authority;
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let plant = CertifiedIssuer::signed_by(authority_params("plant", 13), key, root).unwrap();
         let (good, revoked) = (device(&plant, 8), device(&plant, 7));
         let refused = verify(&fixture, &[&good, plant.der()]).unwrap_err();

@@ -76,7 +76,11 @@ fn load(config: &Config) -> Result<(Credentials, Summaries), TlsError> {
         .tls_files()
         .map(|(key, path)| files.required(key, path));
     let (cert, key, ca) = (cert?, key?, ca?);
-    let provider = Arc::new(aws_lc_rs::default_provider());
+    // Every node sends a share for X25519. If the server knew other groups, it would ask for a second hello.
+    let provider = Arc::new(CryptoProvider {
+        kx_groups: vec![aws_lc_rs::kx_group::X25519],
+        ..aws_lc_rs::default_provider()
+    });
     let certified = files.certified(cert, key, &provider)?;
     let verifier = NodeVerifier::new(files.trust("ca", ca, None)?, config.tls_names.clone());
     let (own, issuers) = certified.cert.split_first().expect("the reader found one");
