@@ -70,7 +70,11 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     );
     let mut out = io::stderr().lock();
     let _ = writeln!(out, "{}", Visible(&line));
-    let backtrace = Backtrace::capture();
+    // A panic is rarely repeatable, so only RUST_BACKTRACE=0 turns its backtrace off.
+    let backtrace = match std::env::var_os("RUST_BACKTRACE") {
+        Some(_) => Backtrace::capture(),
+        None => Backtrace::force_capture(),
+    };
     if backtrace.status() == BacktraceStatus::Captured {
         let _ = writeln!(out, "{backtrace}");
     }
