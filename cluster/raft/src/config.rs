@@ -73,8 +73,6 @@ impl GroupConfig {
             enable_pre_vote: Some(true),
             // A restarted leader asks by pre-vote, like any other replica. Otherwise it could disturb its successor.
             enable_leader_restore: Some(false),
-            // Without this, a leader that can send but not receive would block elections forever.
-            quorum_loss_probe_interval: Some(2 * self.election_max_ms + self.heartbeat_ms),
             install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MS,
             max_payload_entries: APPEND_ENTRIES_MAX,
             // Snapshots are triggered by the group's watcher, which also looks at bytes.

@@ -28,8 +28,9 @@ use tokio::sync::watch;
 
 use super::apply::LibrarySnapshot;
 use super::codec::{self, Malformed};
+use super::heartbeats::Heartbeats;
 use super::holds::Holds;
-use super::learners::Heartbeats;
+use super::quorum_loss::QuorumLoss;
 use super::snapshot::{SnapshotFile, sender};
 use super::types::{NodeInfo, Types, Vote};
 
@@ -54,6 +55,7 @@ pub struct Peers {
     pub urgent: Arc<AtomicUsize>,
     pub status: watch::Receiver<GroupStatus>,
     pub holds: Holds,
+    pub quorum_loss: QuorumLoss,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -71,7 +73,7 @@ impl RaftNetworkFactory<Types> for Peers {
         Client {
             peers: self.clone(),
             target,
-            kind: Kind::Heartbeats(Heartbeats::new(target, self.status.clone(), &self.network)),
+            kind: Kind::Heartbeats(Heartbeats::new(target, self)),
         }
     }
 }

@@ -50,6 +50,8 @@ pub struct Watcher {
     pub progress: Arc<Progress>,
     pub status: watch::Sender<GroupStatus>,
     pub fatal: FatalSignal,
+    /// Cancelled when a shutdown begins.
+    pub stopping: CancellationToken,
     /// Cancelled by this task, when the group has stopped for whatever reason.
     pub stopped: CancellationToken,
 }
@@ -143,7 +145,7 @@ impl Watcher {
 
     fn ended(&self, fatal: &Fatal<Types>) {
         match fatal {
-            Fatal::Stopped => {}
+            Fatal::Stopped if self.stopping.is_cancelled() => {}
             Fatal::StorageError(_) => {
                 let death = match self.progress.unreadable() {
                     Some(why) => FatalError::State(format!("group {}: {why}", self.group)),
@@ -151,7 +153,8 @@ impl Watcher {
                 };
                 self.fatal.raise(death);
             }
-            Fatal::Panicked => {
+            // After a panic of the machine, the library reports an ordinary stop.
+            Fatal::Panicked | Fatal::Stopped => {
                 let why = format!("group {}: {fatal}", self.group);
                 self.fatal.raise(FatalError::State(why));
             }

@@ -66,6 +66,8 @@ struct Inner {
     urgent: Arc<AtomicUsize>,
     rounds: Rounds,
     last_log_at_start: u64,
+    /// Cancelled when a shutdown begins.
+    stopping: CancellationToken,
     /// Cancelled once the group has stopped.
     stopped: CancellationToken,
 }
@@ -408,6 +410,7 @@ impl Group {
     /// Stops the replica. Everything that it has acknowledged is already on disk.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.inner.stopping.cancel();
             if let Err(error) = self.inner.raft.try_shutdown().await {
                 tracing::error!(group = %self.inner.id, %error, "the group did not shut down cleanly");
             }

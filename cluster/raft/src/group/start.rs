@@ -20,6 +20,7 @@ use crate::inbound::Inbound;
 use crate::log::LogStore;
 use crate::peers::Peers;
 use crate::purges::Purges;
+use crate::quorum_loss::QuorumLoss;
 use crate::rounds::Rounds;
 use crate::status::StartError;
 use crate::watcher::Watcher;
@@ -45,7 +46,9 @@ impl Inner {
         let urgent = Arc::new(AtomicUsize::new(0));
         let holds = Holds::default();
         let (status_sender, status) = watch::channel(GroupStatus::default());
+        let quorum_loss = QuorumLoss::new(&config);
         let peers = Peers {
+            quorum_loss: quorum_loss.clone(),
             status: status.clone(),
             group: id,
             network: host.network.clone(),
@@ -63,6 +66,7 @@ impl Inner {
         let raft = Raft::new(host.node_id, Arc::new(library), peers, log, applier)
             .await
             .map_err(|error| unstored(id, error))?;
+        quorum_loss.watch(&raft);
         let purges = Purges::new(
             raft.clone(),
             host,
@@ -86,6 +90,7 @@ impl Inner {
             urgent,
             rounds: Rounds::default(),
             last_log_at_start,
+            stopping: CancellationToken::new(),
             stopped,
         };
         spawn(inner.watcher(behind, status_sender).run());
@@ -107,6 +112,7 @@ impl Inner {
             progress: Arc::clone(&self.progress),
             status,
             fatal: self.host.fatal.clone(),
+            stopping: self.stopping.clone(),
             stopped: self.stopped.clone(),
         }
     }
@@ -135,7 +141,7 @@ fn unstored(group: GroupId, error: impl ToString) -> StartError {
 mod tests {
     use flotte_cluster_base::fatal::FatalError;
 
-    use crate::tests::nodes::{Cluster, LIMIT, steady};
+    use crate::tests::nodes::{BUG, Cluster, LIMIT, steady};
 
     /// Otherwise the node would go on with a replica that serves nobody.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,6 +152,21 @@ mod tests {
         let raft = &node.group.inner.raft;
         raft.external_request(|_| panic!("a bug")).await.unwrap();
         let reason = tokio::time::timeout(LIMIT, node.fatal.raised()).await;
+        assert!(matches!(reason, Ok(FatalError::State(_))), "{reason:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_panic_of_the_machine_stops_the_node_with_the_next_entry() {
+        let cluster = Cluster::start(1, steady()).await;
+        cluster.found(&[1]).await;
+        let node = cluster.leader().await;
+        let submitting = async {
+            while let Ok(pending) = node.group.submit(BUG.into()).await {
+                assert!(pending.await.is_err());
+            }
+            node.fatal.raised().await
+        };
+        let reason = tokio::time::timeout(LIMIT, submitting).await;
         assert!(matches!(reason, Ok(FatalError::State(_))), "{reason:?}");
     }
 }

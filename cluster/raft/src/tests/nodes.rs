@@ -43,6 +43,8 @@ pub struct Ledger {
 
 /// Stops the node, as an unknown command does.
 pub const POISON: &[u8] = b"poison";
+/// Makes the machine panic.
+pub const BUG: &[u8] = b"bug";
 /// Takes a while to apply.
 pub const HEAVY: &[u8] = b"heavy";
 /// As [`HEAVY`], and then waits for a change of [`Ledger::turns`]. Stops the node if none comes.
@@ -80,6 +82,7 @@ impl Ledger {
 
 impl Machine for Ledger {
     fn apply(&self, _: u64, _: u64, entry: Bytes) -> Result<Bytes, Fatal> {
+        assert_ne!(entry, BUG);
         if entry == POISON {
             return Err(Fatal("an unknown command".to_owned()));
         }

@@ -124,6 +124,12 @@ impl Process {
                     Some(joint) if is_last(&joint) => {
                         ctx.change_voters(group, self.idx, term, Voters::uniform(to));
                     }
+                    // Every old majority overlaps every new one. A leader of an earlier release still takes two commits.
+                    None if voters.all.symmetric_difference(&to).count() == 1
+                        && self.idx.is_multiple_of(2) =>
+                    {
+                        ctx.change_voters(group, self.idx, term, Voters::uniform(to));
+                    }
                     Some(joint) => self.begin_change(ctx, group, term, joint.new, to),
                     None => self.begin_change(ctx, group, term, voters.all, to),
                 }

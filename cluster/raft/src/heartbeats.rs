@@ -1,4 +1,4 @@
-//! Thins out the heartbeats to learners. The library sends each heartbeat and each ReadIndex round to all members, but a learner
+//! Chooses the heartbeats that a member gets. The library sends each heartbeat and each ReadIndex round to all members, but a learner
 //! confirms no round and starts no election. It gets entries and the commit index from the stream of the log. A heartbeat only
 //! repairs what that stream has lost.
 
@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_net::Network;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::peers::Peers;
+use super::quorum_loss::QuorumLoss;
 use super::types::{LogId, Types, Vote};
 
 /// The least time between two heartbeats to a learner.
-const NEWS_EVERY: Duration = Duration::from_millis(200);
+const UPDATES_EVERY: Duration = Duration::from_millis(200);
 /// The time between two heartbeats that tell a learner nothing new.
 const REPEAT_EVERY: Duration = Duration::from_secs(5);
 
@@ -24,6 +25,8 @@ const REPEAT_EVERY: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Heartbeats {
     target: NodeId,
+    began: Instant,
+    quorum_loss: QuorumLoss,
     status: watch::Receiver<GroupStatus>,
     connections: watch::Receiver<u64>,
     last: Arc<Mutex<Option<Sent>>>,
@@ -47,19 +50,21 @@ struct Sent {
 }
 
 impl Heartbeats {
-    pub fn new(target: NodeId, status: watch::Receiver<GroupStatus>, network: &Network) -> Self {
+    pub fn new(target: NodeId, peers: &Peers) -> Self {
         Self {
             target,
-            status,
-            connections: network.changes(),
+            began: Instant::now(),
+            quorum_loss: peers.quorum_loss.clone(),
+            status: peers.status.clone(),
+            connections: peers.network.changes(),
             last: Arc::default(),
         }
     }
 
-    /// Tells whether to send this heartbeat. A voter gets every one.
+    /// Tells whether to send this heartbeat. A voter gets every one, while the leader has a quorum.
     pub fn poll_send(&self, request: &AppendEntriesRequest<Types>) -> bool {
         if !self.status.borrow().learners.contains(&self.target) {
-            return true;
+            return !self.quorum_loss.is_paused(self.began);
         }
         let content = Content {
             vote: request.vote,
@@ -93,7 +98,7 @@ impl Sent {
         if self.is_confirmed && self.content == *content {
             self.at + REPEAT_EVERY
         } else {
-            self.at + NEWS_EVERY
+            self.at + UPDATES_EVERY
         }
     }
 }
@@ -116,9 +121,9 @@ mod tests {
             content: content(1),
             is_confirmed: false,
         };
-        assert_eq!(sent.next(&content(1)), at + NEWS_EVERY);
+        assert_eq!(sent.next(&content(1)), at + UPDATES_EVERY);
         sent.is_confirmed = true;
         assert_eq!(sent.next(&content(1)), at + REPEAT_EVERY);
-        assert_eq!(sent.next(&content(2)), at + NEWS_EVERY);
+        assert_eq!(sent.next(&content(2)), at + UPDATES_EVERY);
     }
 }
