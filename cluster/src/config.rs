@@ -64,7 +64,7 @@ pub struct Config {
     /// The largest payload that these clients may retain, in bytes.
     pub retained_payload_max: usize,
     /// The memory that this node has for retained messages at its start, in bytes. 0 means no limit.
-    pub retained_room: u64,
+    pub retained_budget: u64,
     /// Limits on stored sessions, applied to the clients of this node.
     pub storage: StorageLimits,
     /// Approximate limit on the bytes of queued messages held in memory.
@@ -93,23 +93,23 @@ pub struct StorageLimits {
     pub all: Usage,
     /// Limit per user. All clients without a user name count as one user.
     pub user: Usage,
-    /// What the memory of one node has room for. It bounds `all`.
-    pub node_room: Usage,
-    /// The part of that room that one user may take. It bounds `user`.
-    pub node_room_of_user: Usage,
+    /// The budget of one node, set by its memory. It bounds `all`.
+    pub node_budget: Usage,
+    /// The part of that budget that one user may take. It bounds `user`.
+    pub node_budget_of_user: Usage,
 }
 
 impl StorageLimits {
-    /// The room of this node, for the other members.
-    pub fn room(self) -> flotte_proto::Limits {
+    /// The budget of this node, for the other members.
+    pub fn budget(self) -> flotte_proto::Limits {
         flotte_proto::Limits {
-            all: Some(self.node_room.into()),
-            user: Some(self.node_room_of_user.into()),
+            all: Some(self.node_budget.into()),
+            user: Some(self.node_budget_of_user.into()),
         }
     }
 
-    /// These limits with the room of another member. A limit that this node's memory does not bound stays as it is configured.
-    pub fn with_room(self, room: flotte_proto::Limits) -> Self {
+    /// These limits with the budget of another member. A limit that this node's memory does not bound stays as it is configured.
+    pub fn with_budget(self, budget: flotte_proto::Limits) -> Self {
         let pick = |own: u64, other: u64| if own == u64::MAX { own } else { other };
         let picked = |own: Usage, other: Option<flotte_proto::Usage>| {
             let other = other.map_or(own, Usage::from);
@@ -119,22 +119,22 @@ impl StorageLimits {
             }
         };
         Self {
-            node_room: picked(self.node_room, room.all),
-            node_room_of_user: picked(self.node_room_of_user, room.user),
+            node_budget: picked(self.node_budget, budget.all),
+            node_budget_of_user: picked(self.node_budget_of_user, budget.user),
             ..self
         }
     }
 
     /// Lowers `all` and `user` to what the cluster may store before the node is full, if it holds `held` of the `groups`.
     pub fn within(self, groups: u64, held: u64) -> Self {
-        let together = |room: u64| room.saturating_mul(groups.max(1)) / held.max(1);
-        let lowered = |limit: Usage, room: Usage| Usage {
-            sessions: limit.sessions.min(together(room.sessions)),
-            bytes: limit.bytes.min(together(room.bytes)),
+        let together = |budget: u64| budget.saturating_mul(groups.max(1)) / held.max(1);
+        let lowered = |limit: Usage, budget: Usage| Usage {
+            sessions: limit.sessions.min(together(budget.sessions)),
+            bytes: limit.bytes.min(together(budget.bytes)),
         };
         Self {
-            all: lowered(self.all, self.node_room),
-            user: lowered(self.user, self.node_room_of_user),
+            all: lowered(self.all, self.node_budget),
+            user: lowered(self.user, self.node_budget_of_user),
             ..self
         }
     }

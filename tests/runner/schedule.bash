@@ -8,27 +8,27 @@ row_format='%-12s %-12s %7s %7s %8s %8s %7s\n'
 rows=()
 total_passed=0
 total_failed=0
-lanes=()
+chains=()
 
-# run_phase "STAGE STAGE | STAGE": runs the lanes side by side, and reports each stage when it ends.
+# run_phase "STAGE STAGE | STAGE": runs the chains side by side, and reports each stage when it ends.
 run_phase() {
-    local lane texts pending waiting stage shown="$SECONDS"
+    local chain texts pending waiting stage shown="$SECONDS"
     IFS='|' read -ra texts <<<"$1"
     read -ra pending <<<"${1//|/ }"
-    trap 'kill "${lanes[@]}" 2>/dev/null || true; exit 130' INT TERM HUP
+    trap 'kill "${chains[@]}" 2>/dev/null || true; exit 130' INT TERM HUP
     for stage in "${pending[@]}"; do
         rm -f "$FLOTTE_RUN_DIR/state/$stage".*
     done
-    lanes=()
-    for lane in "${texts[@]}"; do
-        run_lane "$lane" 9>&- &
-        lanes+=("$!")
+    chains=()
+    for chain in "${texts[@]}"; do
+        run_chain "$chain" 9>&- &
+        chains+=("$!")
     done
     [[ -t 1 ]] || echo "== $1"
     while ((${#pending[@]})); do
         sleep 0.5
         waiting=()
-        # A lane that has died would leave its stages pending for ever.
+        # A chain that has died would leave its stages pending for ever.
         if [[ -z "$(jobs -pr)" ]]; then
             for stage in "${pending[@]}"; do
                 [[ -s "$FLOTTE_RUN_DIR/state/$stage.ended" ]] || { echo "the stage $stage has no result" >&2 && exit 1; }
@@ -53,7 +53,7 @@ run_phase() {
     wait
 }
 
-run_lane() {
+run_chain() {
     local stage stages state began status running=
     read -ra stages <<<"$1"
     # `timeout` has its own process group, which Ctrl-C does not reach.

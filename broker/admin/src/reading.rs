@@ -76,7 +76,7 @@ impl Reading {
             connected_at: info.map(|info| rfc3339(info.connected_at_ms)),
             keep_alive_s: info.map(|info| info.keep_alive_s),
             clean_start: info.map(|info| info.clean_start),
-            session: if session.is_durable() {
+            session: if session.outlives_connection() {
                 "durable"
             } else {
                 "live"

@@ -146,8 +146,8 @@ fn idle(engine: &mut Engine<'_>) -> Result<(), Error> {
             &mut Schedule::new(load.pace).in_bursts(load.burst),
             extent,
             |pool, number, due| {
-                let has_room = load.pace.allows(pool.context.tally.missing());
-                Ok(has_room && pool.publish(plan.stream_of(number), due))
+                let has_space = load.pace.allows(pool.context.tally.missing());
+                Ok(has_space && pool.publish(plan.stream_of(number), due))
             },
         )
     })

@@ -29,7 +29,7 @@ impl Backlog {
         let done_end = output.stored_done_end();
         self.done.take_if(|(known, _)| *known != done_end);
         let (_, since) = *self.done.get_or_insert((done_end, now));
-        if session.stored().is_none() {
+        if !session.is_durable() {
             // Without a queue, the retained messages of this cluster are the backlog.
             return now >= since + REPLAY_BEGUN && !output.holds_replayed() && !is_blocked
                 || now >= since + REPLAY_MAX;

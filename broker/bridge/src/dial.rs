@@ -15,8 +15,8 @@ use rustls::pki_types::ServerName;
 use tokio::time::timeout;
 
 use super::error::Error;
+use super::flow::Refusals;
 use super::keep_alive::KeepAlive;
-use super::lane::Refusals;
 use super::local::{state_will, text};
 use super::subscriptions;
 

@@ -5,7 +5,7 @@
 //! ```text
 //!  this cluster                      supervisor                   remote broker
 //!  $bridge/NAME        <-- lock ---  (one node)
-//!  $bridge/NAME/queue  <-- pipe -->  relay: lane out, lane in <-- TCP, TLS, WebSocket -->  its session of the bridge
+//!  $bridge/NAME/queue  <-- pipe -->  relay: flow out, flow in <-- TCP, TLS, WebSocket -->  its session of the bridge
 //! ```
 
 mod backlog;
@@ -13,8 +13,8 @@ mod coalescing;
 mod dial;
 mod echoes;
 mod error;
+mod flow;
 mod keep_alive;
-mod lane;
 mod local;
 mod relay;
 mod remote_requests;

@@ -1,4 +1,4 @@
-//! One relay: a connection to the remote broker and one to the local session, with a lane for each direction. Both connections
+//! One relay: a connection to the remote broker and one to the local session, with a flow for each direction. Both connections
 //! end together, so that both brokers repeat what is unfinished.
 
 use std::future::poll_fn;
@@ -17,8 +17,8 @@ use super::backlog::Backlog;
 use super::coalescing;
 use super::echoes::Echoes;
 use super::error::Error;
+use super::flow::{Dropped, End, Flow};
 use super::keep_alive::KeepAlive;
-use super::lane::{Dropped, End, Lane};
 use super::remote_requests::{Answered, RemoteRequests};
 use super::repeats::Repeats;
 use super::subscriptions::Requests;
@@ -40,7 +40,7 @@ const BUSY_MESSAGES: usize = 64;
 pub struct Side {
     pub connection: Connection,
     /// The messages that this side sends.
-    pub lane: Lane,
+    pub flow: Flow,
 }
 
 /// What a relay asks of both brokers when it begins.
@@ -116,15 +116,15 @@ impl<'a> Relay<'a> {
         for packet in self.asking.local.packets() {
             self.local.connection.queue(&packet)?;
         }
-        if self.local.lane.suspects.search.has_suspect() {
+        if self.local.flow.suspects.search.has_suspect() {
             self.asks_from = Some(Instant::now() + PROBE_FIRST);
         }
         self.ask_if_due()?;
         let ended = poll_fn(|cx| {
             let has_moved = self.turn(cx)?;
-            let in_flight = self.local.lane.in_flight() + self.remote.lane.in_flight();
+            let in_flight = self.local.flow.in_flight() + self.remote.flow.in_flight();
             if self.finishing_since.is_some_and(|since| {
-                in_flight + self.local.lane.held() == 0 || since.elapsed() > FINISH_MAX
+                in_flight + self.local.flow.held() == 0 || since.elapsed() > FINISH_MAX
             }) {
                 return Poll::Ready(Ok(()));
             }
@@ -141,13 +141,13 @@ impl<'a> Relay<'a> {
             Poll::Pending
         })
         .await;
-        for _ in 0..self.local.lane.held() {
+        for _ in 0..self.local.flow.held() {
             self.status.count_dropped(Way::Out, Dropped::Rate.label());
         }
         ended
     }
 
-    /// Passes the error that has ended the relay to the outward lane, which may blame a message for it. Returns whether that
+    /// Passes the error that has ended the relay to the outward flow, which may blame a message for it. Returns whether that
     /// has brought its search further.
     pub fn blame(&mut self, error: &Error) -> Result<bool, Error> {
         let end = match error {
@@ -157,10 +157,10 @@ impl<'a> Relay<'a> {
         };
         // An open request may be the cause. Such an end can begin a search, but it is no evidence.
         let is_in_doubt =
-            self.asking.remote.awaits_answer() && self.local.lane.suspects.search.has_suspect();
-        let topic = self.local.lane.suspects.search.topic().cloned();
-        let is_advancing = end.is_some_and(|end| !is_in_doubt && self.local.lane.handle_end(end));
-        if let Some(topic) = topic.filter(|_| !self.local.lane.outputs.dropped.is_empty()) {
+            self.asking.remote.awaits_answer() && self.local.flow.suspects.search.has_suspect();
+        let topic = self.local.flow.suspects.search.topic().cloned();
+        let is_advancing = end.is_some_and(|end| !is_in_doubt && self.local.flow.handle_end(end));
+        if let Some(topic) = topic.filter(|_| !self.local.flow.outputs.dropped.is_empty()) {
             let topic = format!("{:.200}", topic.as_str());
             warn!(
                 topic,
@@ -175,25 +175,25 @@ impl<'a> Relay<'a> {
         // A side is read only while the other takes what it gets.
         let (local, remote) = (&mut self.local, &mut self.remote);
         let now = Instant::now();
-        local.lane.handle_time(now);
-        remote.lane.handle_time(now);
-        // The local session keeps to its window, so its lane needs no limit in bytes.
+        local.flow.handle_time(now);
+        remote.flow.handle_time(now);
+        // The local session keeps to its window, so its flow needs no limit in bytes.
         let reads_local = !remote.connection.is_congested() && !self.repeats.is_busy();
         let reads_remote = !local.connection.is_congested()
-            && (!remote.lane.is_full()
-                || remote.lane.is_over_quota() && self.asking.has_remote_queue);
+            && (!remote.flow.is_full()
+                || remote.flow.is_over_quota() && self.asking.has_remote_queue);
         let mut has_moved = reads_remote && remote.connection.read(cx)?;
         if !reads_remote {
             self.keep_alive.excuse_silence();
         }
         self.forward(Way::In)?;
         if self.remote.connection.has_answered_pings() {
-            self.local.lane.handle_pong();
+            self.local.flow.handle_pong();
         }
         has_moved |= reads_local && self.local.connection.read(cx).map_err(Error::local)?;
         self.forward(Way::Out).map_err(Error::local)?;
         while let Poll::Ready(message) = self.repeats.poll(cx) {
-            self.local.lane.handle_publish(message, |_| false);
+            self.local.flow.handle_publish(message, |_| false);
             self.forward(Way::Out).map_err(Error::local)?;
             has_moved = true;
         }
@@ -201,7 +201,7 @@ impl<'a> Relay<'a> {
             self.tick()?;
             has_moved = true;
         }
-        if let Some(due) = self.local.lane.wakes_at() {
+        if let Some(due) = self.local.flow.wakes_at() {
             self.pacer.as_mut().reset(due);
             has_moved |= self.pacer.as_mut().poll(cx).is_ready();
         }
@@ -212,19 +212,19 @@ impl<'a> Relay<'a> {
     fn tick(&mut self) -> Result<(), Error> {
         if self.shared.departures.reason().is_some() {
             self.finishing_since.get_or_insert_with(Instant::now);
-            self.local.lane.stop();
-            self.remote.lane.stop();
+            self.local.flow.stop();
+            self.remote.flow.stop();
         }
-        let is_stuck = self.local.lane.handle_tick();
+        let is_stuck = self.local.flow.handle_tick();
         // Without a queue, a new connection would send nothing again.
         if is_stuck && !self.asking.has_queue {
-            self.local.lane.drop_ignored();
+            self.local.flow.drop_ignored();
         }
         self.pass_on(Way::Out)?;
         if is_stuck && self.asking.has_queue {
             return Err(Error::Unacknowledged);
         }
-        if self.remote.lane.needs_repeats() {
+        if self.remote.flow.needs_repeats() {
             return Err(Error::Skipped);
         }
         self.report_refusals();
@@ -234,12 +234,12 @@ impl<'a> Relay<'a> {
 
     /// Tells the operator if the remote broker does not take messages, although the connection works.
     fn report_refusals(&mut self) {
-        if self.local.lane.is_over_quota() && !std::mem::replace(&mut self.has_logged_quota, true) {
+        if self.local.flow.is_over_quota() && !std::mem::replace(&mut self.has_logged_quota, true) {
             warn!(
                 "the remote broker reports an exceeded quota or a full disk, so the bridge slows down; if it limits the rate, set `publish_rate`"
             );
         }
-        let is_stalled = self.local.lane.is_stalled();
+        let is_stalled = self.local.flow.is_stalled();
         if std::mem::replace(&mut self.shows_stall, is_stalled) != is_stalled {
             let stall = Error::Stalled.to_string();
             self.status.update(|status| {
@@ -252,7 +252,7 @@ impl<'a> Relay<'a> {
     /// Begins the remote requests, unless they must wait.
     fn ask_if_due(&mut self) -> Result<(), Error> {
         let now = Instant::now();
-        let wait = if self.local.lane.is_probing() {
+        let wait = if self.local.flow.is_probing() {
             PROBE_MAX
         } else {
             Duration::ZERO
@@ -264,7 +264,7 @@ impl<'a> Relay<'a> {
             && let Some(session) = self.shared.registry.find(&queue_id(&self.status.name))
             && !backlog.is_sent(
                 &session,
-                self.local.lane.is_blocked() || self.repeats.is_busy(),
+                self.local.flow.is_blocked() || self.repeats.is_busy(),
                 now,
             )
         {
@@ -284,7 +284,7 @@ impl<'a> Relay<'a> {
             self.echoes.expect();
         }
         if let Some(packet) = self.asking.remote.next_packet() {
-            self.local.lane.handle_other_traffic();
+            self.local.flow.handle_other_traffic();
             self.remote.connection.queue(&packet)?;
         }
         Ok(())
@@ -315,22 +315,22 @@ impl<'a> Relay<'a> {
             let Some(packet) = this.connection.next_packet()? else {
                 return Ok(());
             };
-            other.lane.handle_other_traffic();
+            other.flow.handle_other_traffic();
             let is_echo =
                 |message: &Publish| echoes.as_mut().is_some_and(|all| all.is_echo(message));
             match packet {
                 Packet::Publish(message) if way == Way::Out => {
                     if let Some(message) = self.repeats.handle_publish(message) {
-                        this.lane.handle_publish(message, is_echo);
+                        this.flow.handle_publish(message, is_echo);
                     }
                 }
                 Packet::Publish(message)
-                    if self.asking.has_remote_queue && this.lane.skips(&message) => {}
-                Packet::Publish(message) => this.lane.handle_publish(message, is_echo),
-                Packet::PubRel(release) => this.lane.handle_release(release.packet_id),
-                Packet::PubAck(ack) => other.lane.handle_ack(ack.packet_id, ack.reason),
-                Packet::PubRec(ack) => other.lane.handle_received(ack.packet_id, ack.reason),
-                Packet::PubComp(ack) => other.lane.handle_complete(ack.packet_id),
+                    if self.asking.has_remote_queue && this.flow.skips(&message) => {}
+                Packet::Publish(message) => this.flow.handle_publish(message, is_echo),
+                Packet::PubRel(release) => this.flow.handle_release(release.packet_id),
+                Packet::PubAck(ack) => other.flow.handle_ack(ack.packet_id, ack.reason),
+                Packet::PubRec(ack) => other.flow.handle_received(ack.packet_id, ack.reason),
+                Packet::PubComp(ack) => other.flow.handle_complete(ack.packet_id),
                 Packet::SubAck(answer) if way == Way::In => {
                     let answered = self.asking.remote.handle_subscribed(&answer);
                     self.ask_next(answered)?;
@@ -350,10 +350,10 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Sends and counts the outputs of a lane.
+    /// Sends and counts the outputs of a flow.
     fn pass_on(&mut self, way: Way) -> Result<(), Error> {
         let (source, target) = self.sides(way);
-        let outputs = &mut source.lane.outputs;
+        let outputs = &mut source.flow.outputs;
         outputs
             .to_source
             .drain(..)

@@ -27,7 +27,7 @@ use super::backlog::Backlog;
 use super::dial::{RemoteConnection, dial};
 use super::echoes::Echoes;
 use super::error::Error;
-use super::lane::{Lane, Refusals, Suspects};
+use super::flow::{Flow, Refusals, Suspects};
 use super::local::{Local, state_message, text};
 use super::relay::{Asking, Relay, Side};
 use super::remote_requests::Wanted;
@@ -260,11 +260,11 @@ impl Supervisor {
                 .queue(&state_message(name, "1", limits))?;
         }
         let began = Instant::now();
-        relay.local.lane.suspects = std::mem::take(&mut last.suspects);
-        relay.local.lane.suspects.pace.limit = self.config.publish_rate;
-        relay.remote.lane.suspects = std::mem::take(&mut last.inward_suspects);
+        relay.local.flow.suspects = std::mem::take(&mut last.suspects);
+        relay.local.flow.suspects.pace.limit = self.config.publish_rate;
+        relay.remote.flow.suspects = std::mem::take(&mut last.inward_suspects);
         let ended = relay.run().await;
-        last.inward_suspects = relay.remote.lane.take_suspects();
+        last.inward_suspects = relay.remote.flow.take_suspects();
         last.was_good = relay.crossed > 0 || began.elapsed() >= GOOD_AFTER;
         last.was_connected = true;
         last.early_ends = if began.elapsed() < GOOD_AFTER {
@@ -277,7 +277,7 @@ impl Supervisor {
         }
         // Without a queue, the messages end with the relay.
         if self.config.queue_offline {
-            last.suspects = relay.local.lane.take_suspects();
+            last.suspects = relay.local.flow.take_suspects();
         }
         // The remote broker closes first if the local side has failed. Otherwise the connection is dead, and nothing can be sent.
         if matches!(
@@ -334,7 +334,7 @@ impl Supervisor {
             backlog: self.routes.go_both_ways.then(Backlog::default),
         };
         let now = Instant::now();
-        let inward = Lane::new(
+        let inward = Flow::new(
             inward,
             connection.version(),
             connection.limits(),
@@ -343,11 +343,11 @@ impl Supervisor {
         );
         let sides = [
             Side {
-                lane: Lane::new(outward, version, remote.limits, remote.refusals, now),
+                flow: Flow::new(outward, version, remote.limits, remote.refusals, now),
                 connection,
             },
             Side {
-                lane: inward,
+                flow: inward,
                 connection: remote.connection,
             },
         ];

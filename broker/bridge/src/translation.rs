@@ -8,7 +8,7 @@ use flotte_mqtt::property::Property;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use flotte_mqtt::{ByteStr, QoS};
 
-use super::lane::Dropped;
+use super::flow::Dropped;
 use super::local::text;
 
 /// The name of the user property.

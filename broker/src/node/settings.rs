@@ -7,14 +7,14 @@ use flotte_cluster::config::{Discover, DiskLimits, RetainedLimits, StorageLimits
 use flotte_cluster::handle;
 use flotte_cluster::level::FeatureLevel;
 use flotte_config::{self as config, Config, DiscoverDns, Size};
-use flotte_core::admission::retained_room;
+use flotte_core::admission::retained_budget;
 use flotte_core::listener::{Listener, endpoints};
 use flotte_core::session::backlog_config;
 use flotte_transport::NodeTls;
 
-/// The part of the memory mark for each durable session. One takes about 1 KiB, so a third of the mark stays free. Above the mark
+/// The part of the high-water mark for each durable session. One takes about 1 KiB, so a third of the mark stays free. Above it
 /// a node would refuse all clients, also those that it knows.
-const MARK_BYTES_PER_SESSION: u64 = 1_536;
+const HIGH_WATER_BYTES_PER_SESSION: u64 = 1_536;
 /// The limits of `[session]` whose keys are unset, if the memory has room for them.
 const UNSET: Usage = Usage {
     sessions: 10_000_000,
@@ -25,8 +25,8 @@ const UNSET_OF_USER: Usage = Usage {
     bytes: 2 << 30,
 };
 /// 0.3.0 allows this much with any memory, and an upgraded node must not refuse it.
-const SESSIONS_ROOM_MIN: u64 = 1_000_000;
-const USER_BYTES_ROOM_MIN: u64 = 128 << 20;
+const SESSIONS_BUDGET_MIN: u64 = 1_000_000;
+const USER_BYTES_BUDGET_MIN: u64 = 128 << 20;
 
 fn discover(name: &DiscoverDns) -> Discover {
     match name {
@@ -80,11 +80,11 @@ pub(super) fn cluster_config(
             .retained
             .max_payload
             .map_or(usize::MAX, |size| size.as_usize()),
-        retained_room: retained_room(&config.limits, &config.retained),
-        storage: storage_limits(&config.session, config.limits.memory_mark()),
+        retained_budget: retained_budget(&config.limits, &config.retained),
+        storage: storage_limits(&config.session, config.limits.high_water()),
         queue_memory_bytes: config
             .session
-            .payload_memory_bytes(config.limits.memory_mark()),
+            .payload_memory_bytes(config.limits.high_water()),
         backlogs: backlog_config(config),
         disk: DiskLimits::default(),
         feature_level: FeatureLevel::KNOWN,
@@ -92,19 +92,20 @@ pub(super) fn cluster_config(
 }
 
 /// The memory bounds only those limits whose keys are unset.
-fn storage_limits(session: &config::session::Config, mark: Option<u64>) -> StorageLimits {
+fn storage_limits(session: &config::session::Config, high_water: Option<u64>) -> StorageLimits {
     let limit = |sessions: Option<u32>, bytes: Option<Size>, unset: Usage| Usage {
         sessions: sessions.map_or(unset.sessions, u64::from),
         bytes: bytes.map_or(unset.bytes, Size::value),
     };
-    let room = |sessions: Option<u64>, bytes: Option<u64>| Usage {
+    let budget = |sessions: Option<u64>, bytes: Option<u64>| Usage {
         sessions: sessions.unwrap_or(u64::MAX),
         bytes: bytes.unwrap_or(u64::MAX),
     };
-    let sessions = mark.filter(|_| session.durable_max.is_none());
-    let sessions = sessions.map(|mark| (mark / MARK_BYTES_PER_SESSION).max(SESSIONS_ROOM_MIN));
-    let bytes = mark.filter(|_| session.wills_max_bytes.is_none());
-    let bytes = bytes.map(|mark| mark / 8);
+    let sessions = high_water.filter(|_| session.durable_max.is_none());
+    let sessions = sessions
+        .map(|high_water| (high_water / HIGH_WATER_BYTES_PER_SESSION).max(SESSIONS_BUDGET_MIN));
+    let bytes = high_water.filter(|_| session.wills_max_bytes.is_none());
+    let bytes = bytes.map(|high_water| high_water / 8);
     // One user must not lock out all others.
     let user_sessions = sessions.filter(|_| session.durable_max_per_user.is_none());
     let user_bytes = bytes.filter(|_| session.wills_max_bytes_per_user.is_none());
@@ -115,10 +116,10 @@ fn storage_limits(session: &config::session::Config, mark: Option<u64>) -> Stora
             session.wills_max_bytes_per_user,
             UNSET_OF_USER,
         ),
-        node_room: room(sessions, bytes),
-        node_room_of_user: room(
+        node_budget: budget(sessions, bytes),
+        node_budget_of_user: budget(
             user_sessions.map(|all| all / 4 * 3),
-            user_bytes.map(|all| (all / 4 * 3).max(USER_BYTES_ROOM_MIN)),
+            user_bytes.map(|all| (all / 4 * 3).max(USER_BYTES_BUDGET_MIN)),
         ),
     }
 }
@@ -128,8 +129,8 @@ mod tests {
     use super::*;
 
     /// The limits if the busiest node holds `held` of 12 groups.
-    fn limits(session: &config::session::Config, mark_mib: u64, held: u64) -> (u64, u64) {
-        let limits = storage_limits(session, Some(mark_mib << 20)).within(12, held);
+    fn limits(session: &config::session::Config, high_water_mib: u64, held: u64) -> (u64, u64) {
+        let limits = storage_limits(session, Some(high_water_mib << 20)).within(12, held);
         (limits.all.sessions, limits.user.sessions)
     }
 
@@ -144,11 +145,11 @@ mod tests {
     #[test]
     fn no_node_allows_less_than_0_3_0() {
         let usual = config::session::Config::default();
-        for mark in [64 << 20, 192 << 20, 1 << 30, 64 << 30] {
-            let limits = storage_limits(&usual, Some(mark)).within(8, 8);
+        for high_water in [64 << 20, 192 << 20, 1 << 30, 64 << 30] {
+            let limits = storage_limits(&usual, Some(high_water)).within(8, 8);
             let (all, user) = (limits.all, limits.user);
             assert!(all.sessions >= 1_000_000 && user.sessions >= 250_000);
-            assert!(all.bytes >= (mark / 8).min(512 << 20) && user.bytes >= 128 << 20);
+            assert!(all.bytes >= (high_water / 8).min(512 << 20) && user.bytes >= 128 << 20);
         }
     }
 
@@ -163,7 +164,7 @@ mod tests {
         assert_eq!(limits(&session, 192, 12), (10_000_000, 5_000_000));
     }
 
-    /// The pods of the chart have 4 GiB, so their mark is 3 GiB.
+    /// The pods of the chart have 4 GiB, so their high-water mark is 3 GiB.
     #[test]
     fn a_million_devices_of_one_user_fit_the_defaults_of_4_gib() {
         const DEVICES: u64 = 1_000_000;
@@ -173,7 +174,7 @@ mod tests {
         const STATUS_BYTES: u64 = (50 + 100) * 9 / 8 + 170;
         let mut config = Config::default();
         config.limits.memory_high_water = Some(Size::mib(3_072));
-        let storage = storage_limits(&config.session, config.limits.memory_mark());
+        let storage = storage_limits(&config.session, config.limits.high_water());
         for held in [8, 3] {
             let limits = storage.within(8, held);
             for limit in [limits.all, limits.user] {
@@ -182,7 +183,7 @@ mod tests {
             }
         }
         assert!(config.retained.max_messages > DEVICES);
-        assert!(retained_room(&config.limits, &config.retained) > DEVICES * STATUS_BYTES);
+        assert!(retained_budget(&config.limits, &config.retained) > DEVICES * STATUS_BYTES);
         let limits = &config.limits;
         assert_eq!((limits.max_connections, limits.connect_rate), (None, None));
     }

@@ -61,7 +61,7 @@ impl FeatureLevel {
     /// A retained message may grow a little, although the store is at its limit.
     pub const GROWING_RETAINED: FeatureLevel = FeatureLevel(9);
 
-    /// Members report their room for sessions and wills, so that the default quotas are the same at all nodes.
+    /// Members report their budget for sessions and wills, so that the default quotas are the same at all nodes.
     pub const SHARED_QUOTAS: FeatureLevel = FeatureLevel(9);
 
     /// The durable session of an MQTT-SN client keeps its topic ids and its will. Messages that it cannot take are counted apart.
@@ -79,8 +79,8 @@ impl FeatureLevel {
     /// The filters and retained messages of a device's own topics live in its session group.
     pub const DEVICE_TOPICS: FeatureLevel = FeatureLevel(9);
 
-    /// A group judges its room once for all copies of a message.
-    pub const EQUAL_ROOM: FeatureLevel = FeatureLevel(10);
+    /// A group checks its ceiling once for all copies of a message.
+    pub const EQUAL_CEILING: FeatureLevel = FeatureLevel(10);
 
     /// A ban from a backup keeps its dates.
     pub const DATED_BANS: FeatureLevel = FeatureLevel(10);

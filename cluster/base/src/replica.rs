@@ -14,7 +14,7 @@ pub const INDEX_STEP: u64 = 10_000_000_000_000;
 
 /// A position in a group's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct LogPosition {
     pub index: u64,
     pub term: u64,
 }

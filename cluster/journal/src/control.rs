@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::format::{self, Kind, Label};
 use super::writer::{Region, Writer};
-use super::{GroupId, JournalError, Mark};
+use super::{GroupId, JournalError, LogPosition};
 
 impl Writer {
     pub(super) fn put_truncate(&mut self, group: GroupId, from: u64) -> Result<(), JournalError> {
@@ -25,11 +25,15 @@ impl Writer {
             term: format::RESET,
         };
         self.put(label, &[], Region::Control)?;
-        self.marks.entry(group).or_default().purged = None;
+        self.hard_state.entry(group).or_default().purged = None;
         Ok(())
     }
 
-    pub(super) fn put_purge(&mut self, group: GroupId, upto: Mark) -> Result<(), JournalError> {
+    pub(super) fn put_purge(
+        &mut self,
+        group: GroupId,
+        upto: LogPosition,
+    ) -> Result<(), JournalError> {
         let label = Label {
             kind: Kind::Purge,
             group,
@@ -37,12 +41,12 @@ impl Writer {
             term: upto.term,
         };
         let (segment, _) = self.put(label, &[], Region::Control)?;
-        let marks = self.marks.entry(group).or_default();
-        if marks
+        let hard_state = self.hard_state.entry(group).or_default();
+        if hard_state
             .purged
-            .is_none_or(|(mark, _)| mark.index <= upto.index)
+            .is_none_or(|(boundary, _)| boundary.index <= upto.index)
         {
-            marks.purged = Some((upto, segment));
+            hard_state.purged = Some((upto, segment));
         }
         Ok(())
     }
@@ -55,7 +59,7 @@ impl Writer {
             term: 0,
         };
         let (segment, _) = self.put(label, vote, Region::Control)?;
-        self.marks.entry(group).or_default().vote = Some((vote.clone(), segment));
+        self.hard_state.entry(group).or_default().vote = Some((vote.clone(), segment));
         Ok(())
     }
 }

@@ -89,7 +89,7 @@ pub(super) enum Kind {
     Entry = 2,
     /// The latest vote of a group; its bytes are the data.
     Vote = 3,
-    /// Removes all entries of the group from `index` on. If `term` is [`RESET`], it also removes the purge mark.
+    /// Removes all entries of the group from `index` on. If `term` is [`RESET`], it also removes the purge boundary.
     Truncate = 4,
     /// Removes all entries of the group up to `index`. `term` is the term of that entry.
     Purge = 5,

@@ -1,4 +1,4 @@
-//! The in-memory state of the journal. For each group it holds the locations of the entries on disk, the purge mark, the vote and
+//! The in-memory state of the journal. For each group it holds the locations of the entries on disk, the purge boundary, the vote and
 //! the most recent entries. The index never touches a file and has no lock of its own.
 //!
 //! A request changes the index when it is admitted, before it is durable, so reads see appended entries at once. Later the writer
@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::lookup::{Found, OnDisk};
-use super::{GroupId, JournalError, Mark, Record};
+use super::{GroupId, JournalError, LogPosition, Record};
 
 /// Bytes that a cached entry uses in addition to its data.
 const CACHED_OVERHEAD: usize = 64;
@@ -43,7 +43,7 @@ struct Group {
     /// Data of the most recent entries. Always includes all queued entries.
     cached: VecDeque<Bytes>,
     cached_bytes: usize,
-    purged: Option<Mark>,
+    purged: Option<LogPosition>,
     vote: Option<Bytes>,
     /// Truncations and purges that took effect here and are not durable yet.
     removals: usize,
@@ -67,9 +67,9 @@ impl Group {
         self.first + self.slots.len() as u64
     }
 
-    fn last(&self) -> Option<Mark> {
+    fn last(&self) -> Option<LogPosition> {
         let slot = self.slots.back()?;
-        Some(Mark {
+        Some(LogPosition {
             index: self.end() - 1,
             term: slot.term,
         })
@@ -78,7 +78,7 @@ impl Group {
     /// The index that the next append must start with, or `None` if any index is allowed.
     fn expected(&self) -> Option<u64> {
         if self.slots.is_empty() {
-            self.purged.map(|mark| mark.index + 1)
+            self.purged.map(|boundary| boundary.index + 1)
         } else {
             Some(self.end())
         }
@@ -217,10 +217,10 @@ impl Index {
 
     pub(super) fn truncate(&mut self, id: GroupId, from: u64) -> Result<(), JournalError> {
         let group = self.groups.entry(id).or_default();
-        if let Some(mark) = group.purged.filter(|mark| from <= mark.index) {
+        if let Some(boundary) = group.purged.filter(|boundary| from <= boundary.index) {
             return Err(JournalError::Gap {
                 group: id,
-                expected: mark.index + 1,
+                expected: boundary.index + 1,
                 index: from,
             });
         }
@@ -236,8 +236,12 @@ impl Index {
         self.truncate(id, 0)
     }
 
-    /// Returns the resulting purge mark. A mark at or below the current mark changes nothing.
-    pub(super) fn purge(&mut self, id: GroupId, upto: Mark) -> Result<Mark, JournalError> {
+    /// Returns the resulting purge boundary. A boundary at or below the current boundary changes nothing.
+    pub(super) fn purge(
+        &mut self,
+        id: GroupId,
+        upto: LogPosition,
+    ) -> Result<LogPosition, JournalError> {
         let group = self.groups.entry(id).or_default();
         let hole = !group.slots.is_empty() && upto.index.saturating_add(1) < group.first;
         if (hole && group.purged.is_none()) || upto.index == u64::MAX {
@@ -251,12 +255,12 @@ impl Index {
         let before = group.cached_bytes;
         group.cut_front(upto.index);
         self.cached_bytes -= before - group.cached_bytes;
-        let mark = group
+        let boundary = group
             .purged
-            .filter(|mark| mark.index >= upto.index)
+            .filter(|boundary| boundary.index >= upto.index)
             .unwrap_or(upto);
-        group.purged = Some(mark);
-        Ok(mark)
+        group.purged = Some(boundary);
+        Ok(boundary)
     }
 
     pub(super) fn save_vote(&mut self, id: GroupId, vote: Bytes) {
@@ -370,20 +374,23 @@ impl Index {
         self.replay_truncate(id, 0);
     }
 
-    pub(super) fn replay_purge(&mut self, id: GroupId, upto: Mark) {
+    pub(super) fn replay_purge(&mut self, id: GroupId, upto: LogPosition) {
         let group = self.groups.entry(id).or_default();
         group.cut_front(upto.index);
-        if group.purged.is_none_or(|mark| mark.index < upto.index) {
+        if group
+            .purged
+            .is_none_or(|boundary| boundary.index < upto.index)
+        {
             group.purged = Some(upto);
         }
     }
 
-    /// After replay, finds the first group whose log does not start right after its purge mark. Returns the group, the missing
+    /// After replay, finds the first group whose log does not start right after its purge boundary. Returns the group, the missing
     /// index and the location of the group's first entry.
     pub(super) fn hole(&self) -> Option<(GroupId, u64, Place)> {
         self.groups.iter().find_map(|(id, group)| {
-            let (mark, slot) = (group.purged?, group.slots.front()?);
-            (group.first != mark.index + 1).then_some((*id, mark.index + 1, slot.place))
+            let (boundary, slot) = (group.purged?, group.slots.front()?);
+            (group.first != boundary.index + 1).then_some((*id, boundary.index + 1, slot.place))
         })
     }
 
@@ -402,7 +409,7 @@ impl Index {
         (!group.slots.is_empty()).then_some(group.first)
     }
 
-    pub(super) fn last(&self, id: GroupId) -> Option<Mark> {
+    pub(super) fn last(&self, id: GroupId) -> Option<LogPosition> {
         self.groups.get(&id)?.last()
     }
 
@@ -420,7 +427,7 @@ impl Index {
         Some(group.slots.get(at)?.term)
     }
 
-    pub(super) fn purged(&self, id: GroupId) -> Option<Mark> {
+    pub(super) fn purged(&self, id: GroupId) -> Option<LogPosition> {
         self.groups.get(&id)?.purged
     }
 
@@ -509,8 +516,8 @@ impl Index {
                 .unwrap_or(group.slots.len());
             assert!(group.slots.iter().skip(first_queued).all(queued));
             assert!(group.slots.len() - group.cached.len() <= first_queued);
-            if let (Some(mark), false) = (group.purged, group.slots.is_empty()) {
-                assert_eq!(group.first, mark.index + 1);
+            if let (Some(boundary), false) = (group.purged, group.slots.is_empty()) {
+                assert_eq!(group.first, boundary.index + 1);
             }
         }
         assert_eq!(total, self.cached_bytes);

@@ -11,7 +11,7 @@
 //! - A request takes effect in the index at once, so reads see it; `done` is called when it is durable.
 //!   Only a [lazy](Durability::Lazy) append is done earlier.
 //! - Segments are preallocated. The next segment is prepared while the active segment is written.
-//! - A segment is dropped when neither it nor an older segment holds a live entry. Its current votes and purge marks are first
+//! - A segment is dropped when neither it nor an older segment holds a live entry. Its current votes and purge boundaries are first
 //!   copied to the active segment.
 //! - The name of an empty file (`*.floor`) stores the last record that was durable when the journal was last opened or dropped
 //!   segments. Recovery uses it to detect that the end of the journal is lost.
@@ -46,7 +46,7 @@ use bytes::Bytes;
 use disk::{Disk, RealDisk};
 pub use error::JournalError;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::replica::LogPosition;
 use parking_lot::Mutex;
 use queue::{Op, Request, Shared};
 use recover::Opened;
@@ -199,8 +199,8 @@ impl Journal {
         })
     }
 
-    /// Appends entries to a group's log. The first must follow the last entry, or the purge mark if the log is empty. An empty
-    /// log without a purge mark can start at any index. With no records, `done` waits for all earlier requests of the group.
+    /// Appends entries to a group's log. The first must follow the last entry, or the purge boundary if the log is empty. An empty
+    /// log without a purge boundary can start at any index. With no records, `done` waits for all earlier requests of the group.
     pub fn append(&self, group: GroupId, records: Vec<Record>, done: Done) {
         self.request(group, Op::append(records, Durability::Synced), done);
     }
@@ -214,7 +214,7 @@ impl Journal {
 
     /// As [`Self::purge_durably`], without waiting.
     #[cfg(test)]
-    pub fn purge(&self, group: GroupId, upto: Mark, done: Done) {
+    pub fn purge(&self, group: GroupId, upto: LogPosition, done: Done) {
         self.request(group, Op::Purge(upto), done);
     }
 
@@ -271,12 +271,16 @@ impl Journal {
     }
 
     /// Removes all entries up to `upto`, and waits until that is durable. If `upto` is past the end, the log becomes empty and
-    /// continues after `upto`. A mark below the current purge mark changes nothing.
-    pub async fn purge_durably(&self, group: GroupId, upto: Mark) -> Result<(), JournalError> {
+    /// continues after `upto`. A boundary below the current purge boundary changes nothing.
+    pub async fn purge_durably(
+        &self,
+        group: GroupId,
+        upto: LogPosition,
+    ) -> Result<(), JournalError> {
         self.request_durably(group, Op::Purge(upto)).await
     }
 
-    /// Removes all entries and the purge mark, and waits until that is durable. The vote stays. The log can then start at any index.
+    /// Removes all entries and the purge boundary, and waits until that is durable. The vote stays. The log can start at any index.
     pub async fn reset_durably(&self, group: GroupId) -> Result<(), JournalError> {
         self.request_durably(group, Op::Reset).await
     }
@@ -340,7 +344,7 @@ impl Journal {
     /// Index and term of the last entry. Returns `None` if the log is empty, also after a purge.
     pub fn last(&self, group: GroupId) -> Option<(u64, u64)> {
         let last = self.inner.shared.with_index(|index| index.last(group));
-        last.map(|mark| (mark.index, mark.term))
+        last.map(|boundary| (boundary.index, boundary.term))
     }
 
     /// Index of the newest entry that does not fit into the last `bytes` bytes of the log. Returns `None` if the whole log fits.
@@ -377,7 +381,7 @@ impl Journal {
     }
 
     /// The last purged entry.
-    pub fn purged(&self, group: GroupId) -> Option<Mark> {
+    pub fn purged(&self, group: GroupId) -> Option<LogPosition> {
         self.inner.shared.with_index(|index| index.purged(group))
     }
 
@@ -385,7 +389,7 @@ impl Journal {
         self.inner.shared.with_index(|index| index.vote(group))
     }
 
-    /// The groups that have entries, a purge mark or a vote, in order.
+    /// The groups that have entries, a purge boundary or a vote, in order.
     pub fn groups(&self) -> Vec<GroupId> {
         self.inner.shared.with_index(index::Index::groups)
     }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::queue::Segment;
-use super::{GroupId, Mark};
+use super::{GroupId, LogPosition};
 
 /// The position where the writer continues after open.
 pub(super) struct Position {
     pub(super) active: Arc<Segment>,
     /// Sequence of the next record; all before it are durable.
     pub(super) sequence: u64,
-    pub(super) marks: BTreeMap<GroupId, GroupMarks>,
+    pub(super) hard_state: BTreeMap<GroupId, HardState>,
 }
 
-/// The vote and purge mark of a group. They must outlive the segments that hold them.
+/// The vote and purge boundary of a group. They must outlive the segments that hold them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct GroupMarks {
+pub(super) struct HardState {
     /// The latest written vote and its segment.
     pub(super) vote: Option<(Bytes, u64)>,
-    /// The highest written purge mark and its segment.
-    pub(super) purged: Option<(Mark, u64)>,
+    /// The highest written purge boundary and its segment.
+    pub(super) purged: Option<(LogPosition, u64)>,
 }

@@ -14,8 +14,8 @@ use tokio::sync::futures::Notified;
 use super::disk::DiskFile;
 use super::index::Index;
 use super::{
-    Done, Durability, GroupId, JournalConfig, JournalError, JournalStats, Mark, Record, format,
-    spare,
+    Done, Durability, GroupId, JournalConfig, JournalError, JournalStats, LogPosition, Record,
+    format, spare,
 };
 
 /// The writer takes about this many bytes at once.
@@ -33,8 +33,8 @@ pub(super) enum Op {
         /// The first entry to remove.
         from: u64,
     },
-    Purge(Mark),
-    /// Removes all entries and the purge mark.
+    Purge(LogPosition),
+    /// Removes all entries and the purge boundary.
     Reset,
     Vote(Bytes),
 }

@@ -1,12 +1,12 @@
 //! Drops old segments. A segment is never dropped while it holds the only durable copy of live data.
 //!
 //! Segments are dropped oldest first, so the rest of the journal has no gaps. Entries are never moved. Current votes and purge
-//! marks are copied to the active segment before their old segment is dropped.
+//! boundaries are copied to the active segment before their old segment is dropped.
 
 use std::sync::atomic::Ordering;
 
 use super::writer::{Flushed, Writer};
-use super::{JournalError, Mark, spare};
+use super::{JournalError, LogPosition, spare};
 
 impl Writer {
     /// Drops all segments before the oldest one that still holds a live entry.
@@ -23,7 +23,7 @@ impl Writer {
         {
             return Ok(());
         }
-        let before = self.marks.clone();
+        let before = self.hard_state.clone();
         self.full = None;
         let is_whole = match self.rehome(keep) {
             Ok(()) => matches!(self.flush()?, Flushed::Whole),
@@ -33,9 +33,9 @@ impl Writer {
             }
             Err(error) => return Err(error),
         };
-        // The disk was full and the copies were discarded, so only the old segments hold these votes and purge marks.
+        // The disk was full and the copies were discarded, so only the old segments hold these votes and purge boundaries.
         if self.full.is_some() {
-            self.marks = before;
+            self.hard_state = before;
             return Ok(());
         }
         if !is_whole {
@@ -63,24 +63,24 @@ impl Writer {
         // The active segment needs its Start record before it becomes the oldest segment.
         self.start();
         let mut votes = Vec::new();
-        let mut purges: Vec<(_, Mark)> = Vec::new();
-        for (group, marks) in &self.marks {
-            if let Some((vote, segment)) = &marks.vote
+        let mut purges: Vec<(_, LogPosition)> = Vec::new();
+        for (group, hard_state) in &self.hard_state {
+            if let Some((vote, segment)) = &hard_state.vote
                 && *segment < keep
             {
                 votes.push((*group, vote.clone()));
             }
-            if let Some((mark, segment)) = marks.purged
+            if let Some((boundary, segment)) = hard_state.purged
                 && segment < keep
             {
-                purges.push((*group, mark));
+                purges.push((*group, boundary));
             }
         }
         for (group, vote) in votes {
             self.put_vote(group, &vote)?;
         }
-        for (group, mark) in purges {
-            self.put_purge(group, mark)?;
+        for (group, boundary) in purges {
+            self.put_purge(group, boundary)?;
         }
         Ok(())
     }

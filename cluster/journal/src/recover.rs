@@ -12,13 +12,13 @@ use super::format::{
 };
 use super::index::{Index, Place};
 use super::lookup::OnDisk;
-use super::position::{GroupMarks, Position};
+use super::position::{HardState, Position};
 use super::queue::{Segment, Shared};
 use super::spare::{
     FRESH, RECYCLED, SegmentAllocator, Spares, floor_sequence, segment_name, segment_number,
 };
 use super::writer::Writer;
-use super::{GroupId, JournalConfig, JournalError, Mark};
+use super::{GroupId, JournalConfig, JournalError, LogPosition};
 
 /// An open journal whose writer is not running yet.
 pub(super) struct Opened {
@@ -39,7 +39,7 @@ struct Found {
 /// The state built by replaying the records in order.
 struct Replay {
     index: Index,
-    marks: BTreeMap<GroupId, GroupMarks>,
+    hard_state: BTreeMap<GroupId, HardState>,
     /// Sequence of the record that comes next.
     expected: u64,
     /// All records up to this sequence were durable once.
@@ -61,7 +61,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     let blanks = split_blanks(&mut found)?;
     let mut replay = Replay {
         index: Index::new(config.cache_bytes),
-        marks: BTreeMap::new(),
+        hard_state: BTreeMap::new(),
         expected: found.first().and_then(|segment| segment.start).unwrap_or(1),
         floor: leftovers.floor.unwrap_or(0),
     };
@@ -106,7 +106,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     let position = Position {
         active,
         sequence: replay.expected,
-        marks: replay.marks,
+        hard_state: replay.hard_state,
     };
     let writer = Writer::new(Arc::clone(&shared), Spares::new(allocator), position);
     Ok(Opened { shared, writer })
@@ -336,25 +336,25 @@ impl Replay {
             Kind::Vote => {
                 let vote = bytes::Bytes::copy_from_slice(data);
                 self.index.save_vote(group, vote.clone());
-                self.marks.entry(group).or_default().vote = Some((vote, segment));
+                self.hard_state.entry(group).or_default().vote = Some((vote, segment));
             }
             Kind::Truncate if header.term == format::RESET => {
                 self.index.replay_reset(group);
-                self.marks.entry(group).or_default().purged = None;
+                self.hard_state.entry(group).or_default().purged = None;
             }
             Kind::Truncate => self.index.replay_truncate(group, header.index),
             Kind::Purge => {
-                let mark = Mark {
+                let boundary = LogPosition {
                     index: header.index,
                     term: header.term,
                 };
-                self.index.replay_purge(group, mark);
-                let marks = self.marks.entry(group).or_default();
-                if marks
+                self.index.replay_purge(group, boundary);
+                let hard_state = self.hard_state.entry(group).or_default();
+                if hard_state
                     .purged
-                    .is_none_or(|(known, _)| known.index <= mark.index)
+                    .is_none_or(|(known, _)| known.index <= boundary.index)
                 {
-                    marks.purged = Some((mark, segment));
+                    hard_state.purged = Some((boundary, segment));
                 }
             }
             Kind::Seal => return false,
@@ -362,7 +362,7 @@ impl Replay {
         true
     }
 
-    /// Checks that all records up to the floor, and all entries after a purge mark, were found.
+    /// Checks that all records up to the floor, and all entries after a purge boundary, were found.
     fn check(&self) -> Result<(), JournalError> {
         if self.expected <= self.floor {
             return Err(damaged(1, 0, "all segments are missing"));

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use super::disk::write_all_at;
 use super::error::is_full;
 use super::format::{self, Kind, Label, RECORD_HEADER, SEGMENT_HEADER};
-use super::position::{GroupMarks, Position};
+use super::position::{HardState, Position};
 use super::queue::{Finished, Op, Request, Segment, Shared};
 use super::spare::{self, Spares};
 use super::{GroupId, JournalError};
@@ -73,7 +73,7 @@ pub(super) struct Writer {
     /// Groups with a rejected append in this batch. `full` holds the first error.
     refused: BTreeSet<GroupId>,
     pub(super) full: Option<JournalError>,
-    pub(super) marks: BTreeMap<GroupId, GroupMarks>,
+    pub(super) hard_state: BTreeMap<GroupId, HardState>,
 }
 
 /// The state of the buffer before a request was staged.
@@ -104,7 +104,7 @@ impl Writer {
             finished: Vec::new(),
             refused: BTreeSet::new(),
             full: None,
-            marks: position.marks,
+            hard_state: position.hard_state,
         }
     }
 

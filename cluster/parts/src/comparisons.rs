@@ -41,7 +41,7 @@ pub struct Outcome {
 #[derive(Default)]
 pub struct Comparisons {
     latest: Mutex<Latest>,
-    news: Notify,
+    updates: Notify,
 }
 
 /// A newer request replaces an older one, so a slow replica skips comparisons.
@@ -75,12 +75,12 @@ impl Comparisons {
         } else {
             self.latest.lock().told = Some(comparison);
         }
-        self.news.notify_one();
+        self.updates.notify_one();
     }
 
     /// Resolves when a `poll_*` method may have something new.
-    pub async fn news(&self) {
-        self.news.notified().await;
+    pub async fn changed(&self) {
+        self.updates.notified().await;
     }
 
     pub fn poll_asked(&self) -> Option<Asked> {

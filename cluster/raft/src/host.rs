@@ -4,7 +4,7 @@ use std::io;
 
 use flotte_cluster_base::fatal::FatalSignal;
 use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::replica::LogPosition;
 use flotte_cluster_journal::Journal;
 use flotte_cluster_net::Network;
 
@@ -58,11 +58,11 @@ impl Host {
             cut.await.map_err(io::Error::other)?;
         }
         if let Some(id) = covered {
-            let mark = Mark {
+            let boundary = LogPosition {
                 index: id.index,
                 term: *id.leader_id,
             };
-            let purged = journal.purge_durably(group, mark);
+            let purged = journal.purge_durably(group, boundary);
             purged.await.map_err(io::Error::other)?;
         }
         Ok(())

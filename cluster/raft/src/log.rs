@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::replica::LogPosition;
 use flotte_cluster_base::task::{let_others_run, spawn};
 use flotte_cluster_journal::{Durability, Journal, JournalError, Record};
 use futures::{FutureExt, Stream, StreamExt, stream};
@@ -99,7 +99,7 @@ impl LogStore {
     pub(super) fn last_id(&self) -> Option<LogId> {
         let last = self.journal.last(self.group);
         let purged = self.journal.purged(self.group);
-        let last = last.or(purged.map(|mark| (mark.index, mark.term)));
+        let last = last.or(purged.map(|boundary| (boundary.index, boundary.term)));
         last.map(|(index, term)| codec::log_id(term, index))
     }
 
@@ -256,7 +256,7 @@ impl RaftLogStorage<Types> for LogStore {
         let purged = self
             .journal
             .purged(self.group)
-            .map(|mark| codec::log_id(mark.term, mark.index));
+            .map(|boundary| codec::log_id(boundary.term, boundary.index));
         let last = self
             .journal
             .last(self.group)
@@ -312,12 +312,12 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let mark = Mark {
+        let boundary = LogPosition {
             index: upto.index,
             term: *upto.leader_id,
         };
         self.journal
-            .purge_durably(self.group, mark)
+            .purge_durably(self.group, boundary)
             .await
             .map_err(broken)
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::{INDEX_STEP, Mark};
+use flotte_cluster_base::replica::{INDEX_STEP, LogPosition};
 use flotte_cluster_journal::Journal;
 use openraft::EntryPayload;
 
@@ -26,25 +26,25 @@ pub struct Replicas {
 
 impl Replicas {
     /// The last entry of a group. `None` if the group has no log here, or if its log was removed because the group moved away.
-    pub fn log_end(&self, group: GroupId) -> Option<Mark> {
+    pub fn log_end(&self, group: GroupId) -> Option<LogPosition> {
         let log = LogStore::new(group, self.journal.clone());
         let last = log
             .last_id()
             .filter(|_| matches!(log.is_behind(), Ok(false)))?;
-        Some(Mark {
+        Some(LogPosition {
             index: last.index,
             term: *last.leader_id,
         })
     }
 
     /// The position at which all logs of the recovered cluster start.
-    pub fn start_above(&self) -> Mark {
+    pub fn start_above(&self) -> LogPosition {
         let groups = self.journal.groups().into_iter();
         let ends = groups.filter_map(|group| self.log_end(group));
         let (index, term) = ends.fold((0, 0), |(index, term), end| {
             (end.index.max(index), end.term.max(term))
         });
-        Mark {
+        LogPosition {
             index: (index / INDEX_STEP + 1) * INDEX_STEP,
             term: (term / TERM_STEP + 1) * TERM_STEP,
         }
@@ -94,7 +94,7 @@ impl Replicas {
     pub async fn seed(
         &self,
         group: GroupId,
-        start: Mark,
+        start: LogPosition,
         voter: NodeId,
         info: NodeInfo,
         machine: &dyn Machine,

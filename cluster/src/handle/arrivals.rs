@@ -72,26 +72,26 @@ impl Cluster {
 
     /// Tells whether a client's group still answers this node. An Open that waits for such a group is slow, not lost.
     pub fn is_group_answering(&self, client: &[u8]) -> bool {
-        let life = self.node.life().filter(|_| self.node.lease.held());
-        life.is_some_and(|life| {
-            !life
+        let incarnation = self.node.incarnation().filter(|_| self.node.lease.held());
+        incarnation.is_some_and(|incarnation| {
+            !incarnation
                 .proposers
-                .is_stalled(life.group_of(client), BatchStream::Usual)
+                .is_stalled(incarnation.group_of(client), BatchStream::Usual)
         })
     }
 
     /// Prepares [`Cluster::open`]. Returns at once if this node has replicas of all groups, and they have caught up.
     pub async fn survey(&self, open: &Open, mut arrived: Arrived) -> Survey {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return Survey {
                 arrived,
                 far: None,
                 has_waited: false,
             };
         };
-        let group = life.group_of(&open.client);
+        let group = incarnation.group_of(&open.client);
         let epoch = async {
-            let is_asked = self.refresh_epoch(&life, group).await;
+            let is_asked = self.refresh_epoch(&incarnation, group).await;
             if is_asked {
                 arrived.handle_epoch(self.last_epoch(group), Instant::now());
             }
@@ -101,7 +101,8 @@ impl Cluster {
             if usage_of_open(open) == Usage::default() {
                 return None;
             }
-            self.far_usage(&life, group, open.user.as_deref()).await
+            self.far_usage(&incarnation, group, open.user.as_deref())
+                .await
         };
         let (is_asked, far) = futures::join!(epoch, usage);
         Survey {
@@ -113,12 +114,12 @@ impl Cluster {
 
     /// Tells whether messages may wait for a client that resumes its session. In doubt they do.
     pub async fn has_backlog(&self, client: &Bytes) -> bool {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return true;
         };
-        let (group, remote) = (life.group_of(client), &self.node.remote);
+        let (group, remote) = (incarnation.group_of(client), &self.node.remote);
         let machine = self.node.machine_of(group);
-        if let Some(machine) = machine.filter(|_| life.has_caught_up(group)) {
+        if let Some(machine) = machine.filter(|_| incarnation.has_caught_up(group)) {
             return machine.read().has_backlog(client);
         }
         if !remote.shares_calls() {
@@ -137,7 +138,7 @@ impl Cluster {
     }
 
     /// Brings [`Cluster::last_epoch`] up to date. Returns whether another node was asked.
-    pub(super) async fn refresh_epoch(&self, life: &Incarnation, group: GroupId) -> bool {
+    pub(super) async fn refresh_epoch(&self, incarnation: &Incarnation, group: GroupId) -> bool {
         let remote = &self.node.remote;
         let is_fresh = || {
             remote
@@ -147,7 +148,7 @@ impl Cluster {
                 .at
                 .is_some_and(|at| at.elapsed() < EPOCH_FRESH)
         };
-        if life.has_caught_up(group) || is_fresh() || !remote.shares_calls() {
+        if incarnation.has_caught_up(group) || is_fresh() || !remote.shares_calls() {
             return false;
         }
         // Each answer names the epoch.
@@ -160,12 +161,12 @@ impl Cluster {
     /// that does not answer is left out: its failure must not lock out the clients of other groups.
     pub(super) async fn far_usage(
         &self,
-        life: &Incarnation,
+        incarnation: &Incarnation,
         own: GroupId,
         user: Option<&str>,
     ) -> Option<FarUsage> {
-        let (node, groups) = (&self.node, far_groups(life, own));
-        if groups.is_empty() || !node.remote.shares_calls() || !is_near_a_limit(node, life) {
+        let (node, groups) = (&self.node, far_groups(incarnation, own));
+        if groups.is_empty() || !node.remote.shares_calls() || !is_near_a_limit(node, incarnation) {
             return None;
         }
         Some(self.ask_usage(groups, user).await)

@@ -1,4 +1,4 @@
-//! Lets operators read the queues in the local replicas, and the room that this node has for all of them.
+//! Lets operators read the queues in the local replicas, and the budget that this node has for all of them.
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Backlog, Counts, EndedBacklog};
@@ -10,7 +10,7 @@ const BATCH: usize = 1_024;
 
 /// What all backlogs use on this node, and their limits. The largest queues drop messages when either use reaches its limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BacklogRoom {
+pub struct BacklogBudget {
     pub memory_bytes: u64,
     pub memory_max: u64,
     pub disk_bytes: u64,
@@ -31,14 +31,14 @@ pub struct GroupCopies {
 }
 
 impl Cluster {
-    /// This node's room for backlogs. Cheap.
-    pub fn backlog_room(&self) -> BacklogRoom {
-        let (held, room) = (self.node.backlog(), self.node.backlogs.room());
-        BacklogRoom {
+    /// This node's budget for backlogs. Cheap.
+    pub fn backlog_budget(&self) -> BacklogBudget {
+        let (held, budget) = (self.node.backlog(), self.node.backlogs.budget());
+        BacklogBudget {
             memory_bytes: held.memory_bytes,
-            memory_max: room.memory_bytes,
+            memory_max: budget.memory_bytes,
             disk_bytes: held.disk_bytes,
-            disk_max: room.disk_bytes,
+            disk_max: budget.disk_bytes,
         }
     }
 

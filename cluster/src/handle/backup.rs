@@ -20,14 +20,14 @@ impl Cluster {
     /// Copies the retained messages and durable sessions, and returns the pieces of the backup file. An error is the last item.
     /// Dropping the receiver ends the backup.
     pub fn backup(&self) -> BoxFuture<'_, Result<mpsc::Receiver<Result<Bytes, Error>>, Error>> {
-        Box::pin(async move { write_backup(&self.node, &self.life_for_backups()?).await })
+        Box::pin(async move { write_backup(&self.node, &self.incarnation_for_backups()?).await })
     }
 
     /// Looks at all groups, and returns what can restore a backup into them. Changes nothing.
     pub fn restorer(&self) -> BoxFuture<'_, Result<Restorer, Error>> {
-        Box::pin(
-            async move { Restorer::new(Arc::clone(&self.node), self.life_for_backups()?).await },
-        )
+        Box::pin(async move {
+            Restorer::new(Arc::clone(&self.node), self.incarnation_for_backups()?).await
+        })
     }
 
     /// Tells whether a restore has begun and has not ended, as far as this node knows.
@@ -46,8 +46,8 @@ impl Cluster {
         Verifier::for_groups(groups, self.possible_lanes())
     }
 
-    /// The member that lacks the most memory for its retained messages of a backup: its name, its room and its need, in bytes.
-    pub fn lacking_room(&self, backup: &Contents) -> Option<(String, u64, u64)> {
+    /// The member that lacks the most memory for its retained messages of a backup: its name, its budget and its need, in bytes.
+    pub fn lacking_budget(&self, backup: &Contents) -> Option<(String, u64, u64)> {
         let meta = self.node.meta.read();
         let is_spread = takes_patterns(&meta, &backup.device_topics);
         let lacking = meta.members().iter().filter_map(|(id, member)| {
@@ -57,18 +57,18 @@ impl Cluster {
             };
             let (count, bytes) = backup.retained_in(holds);
             let needed = retained_memory(bytes.checked_div(count)?, 0).saturating_mul(count);
-            let room = member.retained_room;
-            (room > 0 && needed > room).then(|| (member.name.clone(), room, needed))
+            let budget = member.retained_budget;
+            (budget > 0 && needed > budget).then(|| (member.name.clone(), budget, needed))
         });
-        lacking.min_by_key(|(_, room, needed)| Reverse(needed - room))
+        lacking.min_by_key(|(_, budget, needed)| Reverse(needed - budget))
     }
 
-    fn life_for_backups(&self) -> Result<Arc<Incarnation>, Error> {
-        let life = self.node.life().filter(|_| self.node.lease.held());
-        match (life, self.feature_level()) {
+    fn incarnation_for_backups(&self) -> Result<Arc<Incarnation>, Error> {
+        let incarnation = self.node.incarnation().filter(|_| self.node.lease.held());
+        match (incarnation, self.feature_level()) {
             (None, _) => Err(Error::NotServing),
             (_, level) if level < FeatureLevel::BACKUPS => Err(Error::Level(level)),
-            (Some(life), _) => Ok(life),
+            (Some(incarnation), _) => Ok(incarnation),
         }
     }
 }

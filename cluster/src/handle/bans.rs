@@ -65,7 +65,7 @@ impl Cluster {
     }
 
     async fn change_bans(&self, command: Command) -> Result<Option<Ban>, Refused> {
-        let proposed = self.life()?.proposers.meta(command);
+        let proposed = self.incarnation()?.proposers.meta(command);
         let committed = tokio::time::timeout(self.barrier_max(), proposed).await;
         let (index, reply) = committed.map_err(|_| Refused::TimedOut)??;
         self.barrier(index).await?;

@@ -64,18 +64,18 @@ impl Cluster {
         survey: Survey,
         wanted: impl Fn() -> bool,
     ) -> Result<Opened, Refused> {
-        let life = self.life()?;
-        let group = life.group_of(&open.client);
-        self.prepare_open(&life, group, &mut open);
+        let incarnation = self.incarnation()?;
+        let group = incarnation.group_of(&open.client);
+        self.prepare_open(&incarnation, group, &mut open);
         let (user, usage) = (open.user.as_deref(), usage_of_open(&open));
-        let (mut reserved, limits) = self.reserve(&life, group, user, usage, survey.far);
+        let (mut reserved, limits) = self.reserve(&incarnation, group, user, usage, survey.far);
         open.limits = Some(limits);
         let mut attempt =
             OpenAttempt::new(group, open, survey.arrived, self.feature_level(), &wanted);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
-        life.acks.flush(group);
+        incarnation.acks.flush(group);
         let (index, reply, kicked) = loop {
-            let (index, reply) = self.propose_open(&life, group, &mut attempt).await?;
+            let (index, reply) = self.propose_open(&incarnation, group, &mut attempt).await?;
             match attempt.handle_reply(&reply, &wanted, Instant::now()) {
                 Order::Propose => {}
                 Order::Refuse(why) => return Err(why),
@@ -83,8 +83,12 @@ impl Cluster {
                     connection,
                     session,
                 } => {
-                    drop(session.map(|kick| life.kicks.kick(kick)));
-                    break (index, reply, connection.map(|kick| life.kicks.kick(kick)));
+                    drop(session.map(|kick| incarnation.kicks.kick(kick)));
+                    break (
+                        index,
+                        reply,
+                        connection.map(|kick| incarnation.kicks.kick(kick)),
+                    );
                 }
             }
         };
@@ -99,21 +103,21 @@ impl Cluster {
         let durable = match reply.durable {
             true => {
                 let durable =
-                    DurableSession::open(&self.node, &life, &open, index, reply.epoch).await;
+                    DurableSession::open(&self.node, &incarnation, &open, index, reply.epoch).await;
                 // Close on failure. Otherwise the rejected client would count as connected, and its session would never expire.
                 Some(durable.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?)
             }
             false => None,
         };
         let outbox = reply.outbox.map(|outbox| {
-            let (local, life) = (Arc::clone(&self.node.local), Arc::clone(&life));
-            publish_returned(local, life, open.client, reply.epoch, outbox, kicked)
+            let (local, incarnation) = (Arc::clone(&self.node.local), Arc::clone(&incarnation));
+            publish_returned(local, incarnation, open.client, reply.epoch, outbox, kicked)
         });
         Ok(Opened {
             outbox,
             epoch: reply.epoch,
             session_present: reply.session_present,
-            incarnation: life.me.incarnation,
+            incarnation: incarnation.me.incarnation,
             drops_will: reply.drops_will,
             overtakes: reply.overtakes,
             ordered_topics: reply.ordered_topics,
@@ -122,8 +126,8 @@ impl Cluster {
     }
 
     /// Adds what this node knows of the cluster to an Open.
-    fn prepare_open(&self, life: &Incarnation, group: GroupId, open: &mut Open) {
-        open.up_index = life.up_index;
+    fn prepare_open(&self, incarnation: &Incarnation, group: GroupId, open: &mut Open) {
+        open.up_index = incarnation.up_index;
         if let Some(queue) = &mut open.queue {
             let meta = self.node.meta.read();
             queue.device_patterns =
@@ -135,16 +139,16 @@ impl Cluster {
     /// Returns the log index of the Open, and its reply.
     async fn propose_open(
         &self,
-        life: &Incarnation,
+        incarnation: &Incarnation,
         group: GroupId,
         attempt: &mut OpenAttempt,
     ) -> Result<(u64, OpenReply), Refused> {
-        let mut proposed = life.proposers.session(group, attempt.command());
+        let mut proposed = incarnation.proposers.session(group, attempt.command());
         let (index, reply) =
             if let Ok(reply) = tokio::time::timeout(LOOK_AFTER, &mut proposed).await {
                 reply?
             } else {
-                self.refresh_epoch(life, group).await;
+                self.refresh_epoch(incarnation, group).await;
                 attempt.handle_epoch(self.last_epoch(group), Instant::now());
                 proposed.await?
             };
@@ -159,20 +163,26 @@ impl Cluster {
     /// Holds quota for a command in flight. Also returns the limits that the command carries.
     fn reserve(
         &self,
-        life: &Incarnation,
+        incarnation: &Incarnation,
         group: GroupId,
         user: Option<&str>,
         usage: Usage,
         far: Option<FarUsage>,
     ) -> (Reserved, Limits) {
-        // Reserve first, so that two threads do not both take the last room.
+        // Reserve first, so that two threads do not both take the last place.
         let reserved = Reserved {
-            opening: Opening::begin(life, group, user, usage),
+            opening: Opening::begin(incarnation, group, user, usage),
             group,
             usage,
             is_near: far.is_some(),
         };
-        let limits = limits_of(&self.node, life, group, user, &far.unwrap_or_default());
+        let limits = limits_of(
+            &self.node,
+            incarnation,
+            group,
+            user,
+            &far.unwrap_or_default(),
+        );
         (reserved, limits)
     }
 
@@ -218,15 +228,18 @@ impl Cluster {
         bytes: usize,
         command: impl FnOnce(Option<Limits>) -> Command,
     ) -> Result<ChangeWillReply, Refused> {
-        let life = self.life()?;
-        let group = life.group_of(client);
-        let far = self.far_usage(&life, group, user).await;
+        let incarnation = self.incarnation()?;
+        let group = incarnation.group_of(client);
+        let far = self.far_usage(&incarnation, group, user).await;
         let usage = Usage {
             sessions: 0,
             bytes: bytes as u64,
         };
-        let (reserved, limits) = self.reserve(&life, group, user, usage, far);
-        let (index, reply) = life.proposers.session(group, command(Some(limits))).await?;
+        let (reserved, limits) = self.reserve(&incarnation, group, user, usage, far);
+        let (index, reply) = incarnation
+            .proposers
+            .session(group, command(Some(limits)))
+            .await?;
         self.release(reserved, index, user);
         ChangeWillReply::decode(reply).map_err(|_| Refused::NotServing)
     }
@@ -234,11 +247,12 @@ impl Cluster {
     /// Tells the later connections of a client to order their publishes on the topic with this [hash](super::topic_hash). It is
     /// committed before the end of the present connection.
     pub fn order_topic(&self, client: Bytes, topic: u32) {
-        if let Some(life) = self.node.life() {
-            let group = life.group_of(&client);
+        if let Some(incarnation) = self.node.incarnation() {
+            let group = incarnation.group_of(&client);
             let command = Command::OrderTopic(OrderTopic { client, topic });
             drop(
-                life.proposers
+                incarnation
+                    .proposers
                     .session_with(group, command, Some(Patience::Lazy)),
             );
         }
@@ -246,12 +260,12 @@ impl Cluster {
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.
     pub fn close(&self, mut close: Close) -> BoxFuture<'static, Result<(), Refused>> {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
-        let group = life.group_of(&close.client);
+        let group = incarnation.group_of(&close.client);
         // Propose pending acknowledgements first, so that acknowledged messages are not sent again.
-        life.acks.flush(group);
+        incarnation.acks.flush(group);
         if close.will_after_s.is_some() {
             let meta = self.node.meta.read();
             close.ended_index = meta.index();
@@ -263,7 +277,7 @@ impl Cluster {
         let is_unawaited = close.sent_end.is_none() && close.will_after_s.is_none();
         let close = commands::close(close, self.feature_level());
         let patience = is_unawaited.then_some(Patience::Unawaited);
-        let reply = life.proposers.session_with(group, close, patience);
+        let reply = incarnation.proposers.session_with(group, close, patience);
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
@@ -288,9 +302,9 @@ impl Cluster {
     }
 
     async fn end_session(&self, purge: Purge) -> Result<bool, Refused> {
-        let life = self.life()?;
-        let group = life.group_of(&purge.client);
-        let reply = life.proposers.session(group, Command::Purge(purge));
+        let incarnation = self.incarnation()?;
+        let group = incarnation.group_of(&purge.client);
+        let reply = incarnation.proposers.session(group, Command::Purge(purge));
         let (_, reply) = reply.await?;
         let reply = PurgeReply::decode(reply).map_err(|_| Refused::NotServing)?;
         Ok(reply.found)

@@ -92,8 +92,12 @@ impl Cluster {
     /// Tells whether this is a device topic whose session group leaves messages of this node unanswered.
     pub fn is_owner_silent(&self, topic: &TopicName) -> bool {
         let owner = self.device_topics().group_of(topic.as_str().as_bytes());
-        let both = owner.zip(self.node.life());
-        both.is_some_and(|(owner, life)| life.proposers.is_silent(owner, BatchStream::Messages))
+        let both = owner.zip(self.node.incarnation());
+        both.is_some_and(|(owner, incarnation)| {
+            incarnation
+                .proposers
+                .is_silent(owner, BatchStream::Messages)
+        })
     }
 
     /// Adds a pattern, and waits until all nodes use it. Returns `false` if the cluster already had it.
@@ -135,7 +139,7 @@ impl Cluster {
     /// Like [`Cluster::routed`], for all that the nodes have retained so far in any group. The caller limits the wait.
     pub fn routed_now(&self) -> BoxFuture<'_, Result<(), Refused>> {
         Box::pin(async move {
-            rounds::routed(&self.node, &*self.life()?).await;
+            rounds::routed(&self.node, &*self.incarnation()?).await;
             Ok(())
         })
     }
@@ -174,7 +178,10 @@ impl Cluster {
             pattern: pattern.into(),
             proposed_index,
         });
-        let committed = timeout(self.barrier_max(), self.life()?.proposers.meta(command));
+        let committed = timeout(
+            self.barrier_max(),
+            self.incarnation()?.proposers.meta(command),
+        );
         let (index, reply) = committed.await.map_err(|_| Refused::TimedOut)??;
         self.node.meta_applied(index).await;
         match RefusedReply::decode(reply)

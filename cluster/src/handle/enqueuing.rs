@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_steps::link::Lane;
+use flotte_cluster_steps::link::SizeClass;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::{Enqueue, EnqueueReply};
 use tokio::time::timeout;
@@ -28,7 +28,7 @@ pub enum Patience {
 impl Cluster {
     /// Puts a message into the queues of all matching sessions of a group. Messages of one publisher keep their order. Calls
     /// `done` once a majority of the replicas has the message on stable storage, or never if this incarnation ends first. A large
-    /// message reports to `progress`. If a lane is full, returns that lane: do not read from the publisher until
+    /// message reports to `progress`. If a queue to the group is full, returns its size class: do not read from the publisher until
     /// [`Cluster::group_capacity`] resolves.
     pub fn enqueue(
         &self,
@@ -36,21 +36,21 @@ impl Cluster {
         enqueue: Enqueue,
         progress: Option<Arc<dyn Progress>>,
         done: impl FnOnce(EnqueueReply) + Send + 'static,
-    ) -> Option<Lane> {
+    ) -> Option<SizeClass> {
         let message = Message {
             enqueue,
             since: Instant::now(),
             progress,
             done: Box::new(done),
         };
-        self.node.life()?.enqueuing.enqueue(group, message)
+        self.node.incarnation()?.enqueuing.enqueue(group, message)
     }
 
     /// Resolves when a group has committed the messages that this node has got from a publisher, and the local replica has applied
     /// them. Fails if the group stops answering, or if this incarnation ends.
     pub async fn flush_messages(&self, group: GroupId, publisher: Bytes) -> Result<(), Refused> {
-        let life = self.node.life().ok_or(Refused::NotServing)?;
-        let mut flushed = std::pin::pin!(life.enqueuing.flush(group, publisher));
+        let incarnation = self.node.incarnation().ok_or(Refused::NotServing)?;
+        let mut flushed = std::pin::pin!(incarnation.enqueuing.flush(group, publisher));
         let index = loop {
             match timeout(self.barrier_max(), &mut flushed).await {
                 Ok(index) => break index?,
@@ -64,27 +64,29 @@ impl Cluster {
         Ok(())
     }
 
-    /// Resolves when a lane to a session group takes messages of this QoS again.
-    pub async fn group_capacity(&self, group: GroupId, lane: Lane, patience: Patience) {
-        let Some(life) = self.node.life() else { return };
+    /// Resolves when a queue to a session group takes messages of this QoS again.
+    pub async fn group_capacity(&self, group: GroupId, class: SizeClass, patience: Patience) {
+        let Some(incarnation) = self.node.incarnation() else {
+            return;
+        };
         if patience == Patience::WhileAnswering {
-            life.enqueuing.capacity_for_qos0(group, lane).await;
+            incarnation.enqueuing.capacity_for_qos0(group, class).await;
         } else {
-            life.enqueuing.capacity(group, lane).await;
+            incarnation.enqueuing.capacity(group, class).await;
         }
     }
 
     /// Tells whether this node has a message backlog for a session group that is still making progress.
     pub fn has_moving_backlog(&self) -> bool {
         self.node
-            .life()
-            .is_some_and(|life| life.proposers.has_moving_backlog())
+            .incarnation()
+            .is_some_and(|incarnation| incarnation.proposers.has_moving_backlog())
     }
 
     /// Tells whether one of the chosen session groups leaves messages of this node unanswered.
     pub fn has_stalled_group(&self, is_chosen: impl Fn(GroupId) -> bool) -> bool {
-        let life = self.node.life();
-        life.is_some_and(|life| life.proposers.has_stalled_group(is_chosen))
+        let incarnation = self.node.incarnation();
+        incarnation.is_some_and(|incarnation| incarnation.proposers.has_stalled_group(is_chosen))
     }
 
     /// Session statistics for each group that this node leads. The sum over all nodes covers the whole cluster.
@@ -94,6 +96,6 @@ impl Cluster {
 
     /// The session group of a client.
     pub fn group_of(&self, client: &[u8]) -> Option<GroupId> {
-        Some(self.node.life()?.group_of(client))
+        Some(self.node.incarnation()?.group_of(client))
     }
 }

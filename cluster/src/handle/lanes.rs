@@ -10,7 +10,7 @@ use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::session_command::Command;
-use flotte_proto::{AskKey, AskKeyReply, AskLane, LaneMark, OutboxKey, SetLane, SetLaneReply};
+use flotte_proto::{AskKey, AskKeyReply, AskLane, LaneProgress, OutboxKey, SetLane, SetLaneReply};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::timeout;
@@ -37,35 +37,45 @@ impl Cluster {
         meta.members().len() > meta.settings().replication_factor as usize
     }
 
-    /// Asks whether a message has ended with the lane in `group` that took it at `mark`, before any member got it. Answers come in
+    /// Asks whether a message has ended with the lane in `group` that took it at `progress`, before any member got it. Answers come in
     /// call order, or never if this incarnation ends first.
     pub fn ask_unassigned(
         &self,
         share: Bytes,
         group: GroupId,
-        mark: LaneMark,
+        progress: LaneProgress,
         done: impl FnOnce(bool) + Send + 'static,
     ) {
-        let Some(life) = self.node.life() else { return };
-        let (home, ask) = (life.group_of(&share), Command::AskLane(AskLane { share }));
-        let later = Arc::downgrade(&life);
-        life.proposers.session_then(home, ask, move |(_, reply)| {
-            let (Ok(mut order), Some(life)) = (SetLane::decode(reply), later.upgrade()) else {
-                return;
-            };
-            let lane = order.share.as_ref().and_then(|head| head.lane);
-            if lane.is_some_and(|lane| lane.generation == mark.generation) {
-                return done(false);
-            }
-            // A member may have come and gone in the meantime. Only the lane knows, and only once it has ended.
-            order.unattended = Some(mark);
-            let end = Command::SetLane(order);
-            life.proposers.session_then(group, end, move |(_, reply)| {
-                if let Ok(reply) = SetLaneReply::decode(reply) {
-                    done(reply.unassigned);
+        let Some(incarnation) = self.node.incarnation() else {
+            return;
+        };
+        let (home, ask) = (
+            incarnation.group_of(&share),
+            Command::AskLane(AskLane { share }),
+        );
+        let later = Arc::downgrade(&incarnation);
+        incarnation
+            .proposers
+            .session_then(home, ask, move |(_, reply)| {
+                let (Ok(mut order), Some(incarnation)) = (SetLane::decode(reply), later.upgrade())
+                else {
+                    return;
+                };
+                let lane = order.share.as_ref().and_then(|head| head.lane);
+                if lane.is_some_and(|lane| lane.generation == progress.generation) {
+                    return done(false);
                 }
+                // A member may have come and gone in the meantime. Only the lane knows, and only once it has ended.
+                order.unattended = Some(progress);
+                let end = Command::SetLane(order);
+                incarnation
+                    .proposers
+                    .session_then(group, end, move |(_, reply)| {
+                        if let Ok(reply) = SetLaneReply::decode(reply) {
+                            done(reply.unassigned);
+                        }
+                    });
             });
-        });
     }
 
     /// Tells whether an earlier queue of a shared subscription has taken an outbox message in another group than the present queue
@@ -82,14 +92,15 @@ impl Cluster {
         let is_old = move || self.node.meta.time().now_ms() >= ended_ms + KEYS_NEEDED_MS;
         Box::pin(async move {
             for group in groups {
-                let life = self.life()?;
-                let gives_up = || is_old() && life.proposers.is_silent(group, BatchStream::Usual);
+                let incarnation = self.incarnation()?;
+                let gives_up =
+                    || is_old() && incarnation.proposers.is_silent(group, BatchStream::Usual);
                 if gives_up() {
                     continue;
                 }
                 let share = share.clone();
                 let mut asked =
-                    (life.proposers).session(group, Command::AskKey(AskKey { share, key }));
+                    (incarnation.proposers).session(group, Command::AskKey(AskKey { share, key }));
                 while !gives_up() {
                     let Ok(reply) = timeout(LOOK_EVERY, &mut asked).await else {
                         continue;

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use arrivals::Survey;
-pub use backlogs::{BacklogRoom, GroupCopies};
+pub use backlogs::{BacklogBudget, GroupCopies};
 pub use clients::Opened;
 pub use devices::{AddPatternError, MetaLoad, RetainedBounds};
 pub use enqueuing::Patience;
@@ -49,7 +49,7 @@ pub use flotte_cluster_steps::clients::open::Arrived;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
 use flotte_cluster_steps::lease::Lease;
 pub use flotte_cluster_steps::link::{Delivered, Unsettled};
-use flotte_cluster_steps::link::{Forwarded, Lane, Pushed};
+use flotte_cluster_steps::link::{Forwarded, Pushed, SizeClass};
 pub use flotte_cluster_steps::membership::Survivor;
 pub use flotte_cluster_steps::refused::Refused;
 pub use flotte_cluster_store::StoreError;
@@ -130,7 +130,7 @@ impl Cluster {
 
     /// This node and its current incarnation, or `None` while the node is not Up.
     pub fn me(&self) -> Option<NodeRef> {
-        self.node.life().map(|life| life.me)
+        self.node.incarnation().map(|incarnation| incarnation.me)
     }
 
     /// The longest time that a barrier or a commit takes in a healthy cluster.
@@ -209,8 +209,8 @@ impl Cluster {
         message: Forward,
         waiter: Option<Arc<dyn ForwardWaiter>>,
     ) -> Pushed {
-        match self.node.life() {
-            Some(life) => life.links.push(to, message, waiter),
+        match self.node.incarnation() {
+            Some(incarnation) => incarnation.links.push(to, message, waiter),
             None => {
                 if let Some(waiter) = waiter {
                     waiter.forwarded(to, Forwarded::NodeGone);
@@ -220,10 +220,10 @@ impl Cluster {
         }
     }
 
-    /// After [`Pushed::Full`], waits until the link's lane has capacity again or the target node is gone.
-    pub async fn link_capacity(&self, to: NodeRef, lane: Lane) {
-        if let Some(life) = self.node.life() {
-            life.links.capacity(to, lane).await;
+    /// After [`Pushed::Full`], waits until the link's queue has capacity again or the target node is gone.
+    pub async fn link_capacity(&self, to: NodeRef, class: SizeClass) {
+        if let Some(incarnation) = self.node.incarnation() {
+            incarnation.links.capacity(to, class).await;
         }
     }
 
@@ -242,10 +242,12 @@ impl Cluster {
         filter: &SubscriptionFilter,
         value: u32,
     ) -> BoxFuture<'static, Result<u64, Refused>> {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
-        let reply = life.proposers.meta(commands::set_node_route(filter, value));
+        let reply = incarnation
+            .proposers
+            .meta(commands::set_node_route(filter, value));
         let node = Arc::clone(&self.node);
         Box::pin(async move {
             let (index, _) = reply.await?;
@@ -256,12 +258,12 @@ impl Cluster {
 
     /// Waits until every Up node, including this node, has applied a meta index.
     pub async fn barrier(&self, index: u64) -> Result<(), Refused> {
-        let life = self.life()?;
+        let incarnation = self.incarnation()?;
         let limit = self.node.config.barrier_max();
         let passed = async {
             self.node.meta_applied(index).await;
             let began = Instant::now();
-            life.barrier.wait(index).await?;
+            incarnation.barrier.wait(index).await?;
             histogram!("flotte_barrier_seconds").record(began.elapsed());
             Ok(())
         };
@@ -272,13 +274,13 @@ impl Cluster {
 
     /// Announces a retained message that will be routed. Call it before [`Cluster::retain`]. Returns `None` unless the node is Up.
     pub fn begin_routing(&self) -> Option<Arc<Routing>> {
-        Some(Arc::new(self.node.life()?.routings.begin()))
+        Some(Arc::new(self.node.incarnation()?.routings.begin()))
     }
 
     /// Waits until the Up nodes have enqueued all that they retained up to a meta index, which this node has applied. Concurrent
     /// calls share their requests. A node that stalls is given up after [`Cluster::barrier_max`].
     pub async fn routed(&self, index: u64) -> Result<(), Refused> {
-        self.life()?.routed.wait(index).await
+        self.incarnation()?.routed.wait(index).await
     }
 
     /// Proposes a retained message under this node's limits, in call order. A message above [`PART_BYTES`] starts only when the
@@ -304,8 +306,8 @@ impl Cluster {
 
     /// Ends the wait of lazy messages, because a client expects an answer that comes after them.
     pub fn hurry_retained(&self) {
-        if let Some(life) = self.node.life() {
-            life.proposers.hurry_meta();
+        if let Some(incarnation) = self.node.incarnation() {
+            incarnation.proposers.hurry_meta();
         }
     }
 
@@ -315,7 +317,7 @@ impl Cluster {
         progress: Option<Arc<dyn Progress>>,
         is_lazy: bool,
     ) -> BoxFuture<'static, retained::Outcome> {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return Box::pin(async { Err(Refused::NotServing) });
         };
         let config = &self.node.config;
@@ -340,7 +342,7 @@ impl Cluster {
         let is_large = bytes > config.retained_payload_max || properties > retained::PROPERTIES_MAX;
         let retaining = Retaining {
             node: Arc::clone(&self.node),
-            life,
+            incarnation,
             retain,
             is_refused: is_large || needs_space,
             is_lazy,
@@ -357,9 +359,9 @@ impl Cluster {
     }
 
     /// Sets the memory that this node has for retained messages; 0 means no limit. The cluster learns of it within seconds.
-    pub fn set_retained_room(&self, bytes: u64) {
-        let room = &self.node.retained_room;
-        room.store(bytes, std::sync::atomic::Ordering::Relaxed);
+    pub fn set_retained_budget(&self, bytes: u64) {
+        let budget = &self.node.retained_budget;
+        budget.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Tells whether the last retained message of a client on a topic was ordered. For other ordered topics, see
@@ -380,8 +382,8 @@ impl Cluster {
 
     /// Returns a meta index from a ReadIndex round that started after this call. Waits until this node has applied the index.
     pub async fn read_index(&self) -> Result<u64, Refused> {
-        let life = self.life()?;
-        let index = life.reads.read_index().await?;
+        let incarnation = self.incarnation()?;
+        let index = incarnation.reads.read_index().await?;
         self.node.meta_applied(index).await;
         Ok(index)
     }
@@ -438,7 +440,7 @@ impl Cluster {
         self.node.host.fatal.raised().await
     }
 
-    fn life(&self) -> Result<Arc<Incarnation>, Refused> {
-        self.node.life().ok_or(Refused::NotServing)
+    fn incarnation(&self) -> Result<Arc<Incarnation>, Refused> {
+        self.node.incarnation().ok_or(Refused::NotServing)
     }
 }

@@ -19,7 +19,7 @@ impl Cluster {
         let version = self.node.backlogs.set(config);
         let mut spread = self.node.backlogs.spread.subscribe();
         let is_possible =
-            self.node.life().is_some() && self.feature_level() >= FeatureLevel::EXACT_QUEUES;
+            self.node.incarnation().is_some() && self.feature_level() >= FeatureLevel::EXACT_QUEUES;
         let patience = self.node.config.barrier_max();
         Box::pin(async move {
             let spread = spread.wait_for(|spread| *spread >= version);

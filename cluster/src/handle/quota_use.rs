@@ -31,13 +31,13 @@ impl Cluster {
     /// Clients spread evenly over the groups, so the local replicas give an estimate. The other groups are asked only if that comes
     /// near a limit. Empty if this node has no replica that has caught up.
     pub async fn quota_uses(&self) -> Vec<QuotaUse> {
-        let Some(life) = self.node.life() else {
+        let Some(incarnation) = self.node.incarnation() else {
             return Vec::new();
         };
         let (mut local, mut far) = (Vec::<Arc<Users>>::new(), Vec::<GroupId>::new());
-        for group in life.groups() {
+        for group in incarnation.groups() {
             match self.node.machine_of(group) {
-                Some(machine) if life.has_caught_up(group) => local.push(machine.users()),
+                Some(machine) if incarnation.has_caught_up(group) => local.push(machine.users()),
                 _ => far.push(group),
             }
         }

@@ -34,7 +34,7 @@ impl DurableSession {
         };
         let group = self.group;
         let reply = self
-            .life
+            .incarnation
             .enqueuing
             .store_publish(group, store_publish, progress);
         Box::pin(async move {
@@ -58,7 +58,7 @@ impl DurableSession {
 
     /// Returns a future if the backlog for the group is full. Do not read from the client until it resolves.
     pub fn capacity(&self) -> Option<BoxFuture<'static, ()>> {
-        let proposer = self.life.proposers.messages(self.group);
+        let proposer = self.incarnation.proposers.messages(self.group);
         let full = proposer.filter(|one| one.is_full())?.clone();
         Some(Box::pin(async move { full.capacity().await }))
     }
@@ -66,7 +66,7 @@ impl DurableSession {
     /// Reports that the QoS 2 publish with this key is enqueued. Holds `attempt` until that is committed.
     pub fn publish_done(&self, key: u64, attempt: Option<Arc<Repeatable>>) {
         let done = Command::OutboxDone(flotte_proto::OutboxDone { key });
-        let proposers = &self.life.proposers;
+        let proposers = &self.incarnation.proposers;
         proposers.session_then(self.group, done, |_| drop(attempt));
     }
 
@@ -80,7 +80,8 @@ impl DurableSession {
         receive_maximum: u16,
         done: impl FnOnce(bool) + Send + 'static,
     ) {
-        let (client, epoch, proposers) = (self.client.clone(), self.epoch, &self.life.proposers);
+        let (client, epoch, proposers) =
+            (self.client.clone(), self.epoch, &self.incarnation.proposers);
         if self.node.meta.read().feature_level() < FeatureLevel::EXACT_QUEUES {
             self.publish_done(key, None);
             let release = Release {
@@ -116,7 +117,7 @@ impl DurableSession {
             epoch: self.epoch,
             packet_ids: vec![packet_id.into()],
         });
-        let proposers = &self.life.proposers;
+        let proposers = &self.incarnation.proposers;
         drop(proposers.session_among_messages(self.group, release));
     }
 
@@ -129,7 +130,7 @@ impl DurableSession {
             packet_ids,
         };
         let reply = self
-            .life
+            .incarnation
             .proposers
             .session(self.group, Command::Release(release));
         Box::pin(async move {

@@ -30,7 +30,7 @@ const NEAR_WITHIN: Duration = Duration::from_millis(500);
 /// A connection's handle to its durable session. Reads from the local replica, or from another node if there is none.
 pub struct DurableSession {
     pub(super) node: Arc<Node>,
-    pub(super) life: Arc<Incarnation>,
+    pub(super) incarnation: Arc<Incarnation>,
     pub(super) group: GroupId,
     pub(super) client: Bytes,
     pub(super) epoch: u64,
@@ -68,18 +68,18 @@ impl DurableSession {
     /// Loads the session of a client whose Open has this log index.
     pub(super) async fn open(
         node: &Arc<Node>,
-        life: &Arc<Incarnation>,
+        incarnation: &Arc<Incarnation>,
         open: &Open,
         index: u64,
         epoch: u64,
     ) -> Result<Self, Refused> {
-        let (client, group) = (&open.client, life.group_of(&open.client));
+        let (client, group) = (&open.client, incarnation.group_of(&open.client));
         let devices = Arc::clone(node.meta.read().device_patterns().active());
         let near = tokio::time::timeout(NEAR_WITHIN, node.replica_at(group, index));
         let near = near.await.ok().flatten();
         let mut durable = Self {
             node: Arc::clone(node),
-            life: Arc::clone(life),
+            incarnation: Arc::clone(incarnation),
             group,
             client: client.clone(),
             epoch,
@@ -230,8 +230,8 @@ impl DurableSession {
     }
 
     fn remote(&self) -> &Arc<RemoteReader> {
-        let (node, life) = (&self.node, &self.life);
-        let reader = || RemoteReader::new(node, life, self.group, self.index, self.key());
+        let (node, incarnation) = (&self.node, &self.incarnation);
+        let reader = || RemoteReader::new(node, incarnation, self.group, self.index, self.key());
         self.remote.get_or_init(|| Arc::new(reader()))
     }
 
@@ -254,7 +254,7 @@ impl DurableSession {
         // Skipped QoS 2 copies hold back the later ones until the commit.
         let skipped = settled.iter().filter(|(_, fate)| *fate != Fate::Delivered);
         let may_stall = 2 * skipped.count() >= self.unreceived_max.max(1) as usize;
-        self.life.acks.add(self.group, |acks| {
+        self.incarnation.acks.add(self.group, |acks| {
             let is_urgent = acks.handle_settled(self.key(), settled, self.window, watcher);
             let is_urgent = is_urgent || may_stall;
             if is_urgent { Due::Now } else { Due::Later }
@@ -263,7 +263,7 @@ impl DurableSession {
 
     /// Like [`DurableSession::settle`], for outcomes that may wait for the next lazy sync.
     pub fn settle_lazily(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
-        self.life.acks.add(self.group, |acks| {
+        self.incarnation.acks.add(self.group, |acks| {
             if acks.handle_settled(self.key(), settled, self.window, watcher) {
                 Due::Now
             } else if self.has_large_limits && acks.may_linger(&self.key()) {
@@ -276,7 +276,7 @@ impl DurableSession {
 
     /// Records how far the client has received the retained replay of each subscription.
     pub fn replayed(&self, replayed: impl Iterator<Item = Replayed>) {
-        self.life.acks.add(self.group, |acks| {
+        self.incarnation.acks.add(self.group, |acks| {
             acks.handle_replayed(self.key(), replayed);
             Due::Later
         });
@@ -313,7 +313,7 @@ impl DurableSession {
             }),
         };
         // No backpressure is needed: the caller has only a few messages in flight.
-        let _ = self.life.enqueuing.enqueue(self.group, message);
+        let _ = self.incarnation.enqueuing.enqueue(self.group, message);
         Box::pin(async move {
             let reply = reply.await.map_err(|_| Refused::NotServing)?;
             match reply.unmatched || reply.superseded {
@@ -355,7 +355,11 @@ impl DurableSession {
             set,
             removed,
         };
-        let (node, life, group) = (Arc::clone(&self.node), Arc::clone(&self.life), self.group);
+        let (node, incarnation, group) = (
+            Arc::clone(&self.node),
+            Arc::clone(&self.incarnation),
+            self.group,
+        );
         let own = (0..).zip(&filters);
         let own =
             own.filter(|(_, filter)| str::from_utf8(filter).is_ok_and(|text| self.owns(text)));
@@ -367,7 +371,7 @@ impl DurableSession {
             }),
         };
         let (reply, devices) = (
-            life.proposers.session(group, command),
+            incarnation.proposers.session(group, command),
             Arc::clone(&self.devices),
         );
         Box::pin(async move {
@@ -382,7 +386,8 @@ impl DurableSession {
             let routes = filters.into_iter().zip(reply.wants);
             let routes = routes.filter(|(filter, _)| !devices.leads_to(filter, group));
             let routes = routes.filter(|(_, wanted)| wanted.wants() != Wants::Nothing);
-            let set = routes.map(|(filter, wanted)| route(&node, &life, group, filter, wanted));
+            let set =
+                routes.map(|(filter, wanted)| route(&node, &incarnation, group, filter, wanted));
             let indexes = join_all(set).await.into_iter();
             let indexes: Vec<u64> = indexes.collect::<Result<_, _>>()?;
             Ok(Subscribed {

@@ -29,7 +29,7 @@ pub struct LaneId {
 /// Joins, reads and leaves in one group.
 pub(super) struct MemberLane {
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     pub group: GroupId,
     key: QueueKey,
     /// The log index of the first join. Reads never see an older state.
@@ -41,7 +41,7 @@ pub(super) struct MemberLane {
     /// One past the number of the last copy that was read.
     read_end: AtomicU64,
     /// The lane may have unread copies. The flag saves a look at all other lanes for each notification.
-    has_news: AtomicBool,
+    has_updates: AtomicBool,
     /// The reader of the whole membership.
     watcher: OnceLock<Weak<dyn QueueWatcher>>,
     /// The remote reader. Created on demand when there is no local replica.
@@ -49,15 +49,20 @@ pub(super) struct MemberLane {
 }
 
 impl MemberLane {
-    pub fn new(node: &Arc<Node>, life: &Arc<Incarnation>, group: GroupId, key: QueueKey) -> Self {
+    pub fn new(
+        node: &Arc<Node>,
+        incarnation: &Arc<Incarnation>,
+        group: GroupId,
+        key: QueueKey,
+    ) -> Self {
         Self {
             node: Arc::clone(node),
-            life: Arc::clone(life),
+            incarnation: Arc::clone(incarnation),
             group,
             key,
             joined: AtomicU64::new(NOT_JOINED),
             read_end: AtomicU64::new(0),
-            has_news: AtomicBool::new(false),
+            has_updates: AtomicBool::new(false),
             watcher: OnceLock::new(),
             remote: Mutex::default(),
             gave_back: AtomicU64::new(0),
@@ -67,7 +72,12 @@ impl MemberLane {
 
     /// Creates the member's connection to another lane, with the same watcher.
     pub fn sibling(&self, group: GroupId) -> Arc<Self> {
-        let lane = Arc::new(Self::new(&self.node, &self.life, group, self.key.clone()));
+        let lane = Arc::new(Self::new(
+            &self.node,
+            &self.incarnation,
+            group,
+            self.key.clone(),
+        ));
         if let Some(watcher) = self.watcher.get() {
             lane.watch(Weak::clone(watcher));
         }
@@ -96,7 +106,7 @@ impl MemberLane {
         done: impl FnOnce(JoinShareReply) + Send + 'static,
     ) {
         // Messages that the member has returned must reach the group before the join.
-        self.life.acks.flush(self.group);
+        self.incarnation.acks.flush(self.group);
         let lane = Arc::downgrade(self);
         let committed = move |(index, reply): Reply| {
             if let Ok(reply) = JoinShareReply::decode(reply) {
@@ -108,7 +118,7 @@ impl MemberLane {
                 watchers.note(vec![lane.watcher_key()]);
             }
         };
-        let proposers = &self.life.proposers;
+        let proposers = &self.incarnation.proposers;
         proposers.session_then(
             self.group,
             Command::JoinShare(JoinShare {
@@ -121,18 +131,25 @@ impl MemberLane {
 
     /// Makes the next call of `next` read, although there was no notification.
     pub fn look_again(&self) {
-        self.has_news.store(true, Ordering::Release);
+        self.has_updates.store(true, Ordering::Release);
     }
 
     /// Returns unread copies. One caller at a time.
     pub fn next(&self) -> Vec<QueuedCopy> {
-        if !self.has_news.swap(false, Ordering::AcqRel) {
+        if !self.has_updates.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
         let from = self.read_end.load(Ordering::Acquire);
         let joined = self.joined().max(self.gave_back.load(Ordering::Acquire));
-        let reader =
-            || RemoteReader::new(&self.node, &self.life, self.group, joined, self.key.clone());
+        let reader = || {
+            RemoteReader::new(
+                &self.node,
+                &self.incarnation,
+                self.group,
+                joined,
+                self.key.clone(),
+            )
+        };
         let page = match self.node.machine_of(self.group) {
             Some(machine) => member::page(&machine.read(), &self.key, joined, from, PAGE),
             None if joined == NOT_JOINED => Vec::new(),
@@ -179,9 +196,9 @@ impl MemberLane {
 
     pub fn propose_leave(&self, leave: LeaveShare) {
         // Settle first, so that acknowledged messages do not go to another member.
-        self.life.acks.flush(self.group);
+        self.incarnation.acks.flush(self.group);
         let command = Command::LeaveShare(leave);
-        drop(self.life.proposers.session(self.group, command));
+        drop(self.incarnation.proposers.session(self.group, command));
     }
 
     fn watcher_key(&self) -> Arc<[u8]> {
@@ -190,10 +207,10 @@ impl MemberLane {
 }
 
 impl QueueWatcher for MemberLane {
-    fn news(&self) {
+    fn wake(&self) {
         self.look_again();
         if let Some(watcher) = self.watcher.get().and_then(Weak::upgrade) {
-            watcher.news();
+            watcher.wake();
         }
     }
 

@@ -10,7 +10,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{QueueWatcher, QueuedCopy, ShareQueue};
-use flotte_cluster_state::meta::Keeper;
+use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::clients::acks::{Confirm, QueueKey};
 use flotte_cluster_steps::clients::intake::Report;
 use flotte_cluster_steps::clients::member::{
@@ -37,7 +37,7 @@ static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
 /// One connection's membership in a shared subscription. The connection leaves when this is dropped.
 pub struct ShareMembership {
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     filter: SubscriptionFilter,
     key: QueueKey,
     lanes: Arc<MemberLanes>,
@@ -90,8 +90,8 @@ impl ShareMembership {
             return self.is_member();
         }
         // The queue may have ended with its last member. A queue that is newer than the join is another one.
-        let keeper = keeper_of(&self.node, &self.filter);
-        keeper.is_some_and(|keeper| keeper.version <= self.lanes.home.joined())
+        let queue_route = queue_route_of(&self.node, &self.filter);
+        queue_route.is_some_and(|queue_route| queue_route.version <= self.lanes.home.joined())
     }
 
     /// Registers `watcher` to be notified of new messages for this member. Call it before the first join. Returns `false` if a
@@ -122,7 +122,7 @@ impl ShareMembership {
             let _ = done.send((reply, others));
         });
         drop(leaves);
-        let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
+        let (node, incarnation) = (Arc::clone(&self.node), Arc::clone(&self.incarnation));
         let (filter, share, home) = (
             self.filter.clone(),
             self.key.share.clone(),
@@ -134,7 +134,9 @@ impl ShareMembership {
                 return Err(Refused::Overtaken);
             }
             let Some(wants) = reply.wants else {
-                return without_queue(&node, &life, &filter, &reply).await.map(Some);
+                return without_queue(&node, &incarnation, &filter, &reply)
+                    .await
+                    .map(Some);
             };
             // The member has left already.
             let Some(others) = others else {
@@ -143,7 +145,7 @@ impl ShareMembership {
             // Once the route is set, each lane keeps its messages for this member, also before its join. So a group without a
             // quorum need not stop the subscription.
             let is_routed =
-                keeper_of(&node, &filter).is_some_and(|one| one.version >= wants.version);
+                queue_route_of(&node, &filter).is_some_and(|one| one.version >= wants.version);
             let replies = tokio::select! {
                 biased;
                 replies = try_join_all(others) => replies.map_err(|_| Refused::NotServing)?,
@@ -156,7 +158,7 @@ impl ShareMembership {
             if replies.iter().any(|reply| reply.absent) {
                 return Ok(None);
             }
-            let index = route(&node, &life, home, share, wants).await?;
+            let index = route(&node, &incarnation, home, share, wants).await?;
             node.meta_applied(index).await;
             Ok(Some(index))
         })
@@ -190,7 +192,7 @@ impl ShareMembership {
         !has_routed_member(
             self.node.meta.read().routes(),
             &self.filter,
-            Some(self.life.me.node),
+            Some(self.incarnation.me.node),
         )
     }
 
@@ -218,7 +220,7 @@ impl ShareMembership {
             report.is_awaited || is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
         self.is_hurried.fetch_or(is_urgent, Ordering::AcqRel);
         let report = report.to_wire(rand::random());
-        self.life.acks.add(group, |acks| {
+        self.incarnation.acks.add(group, |acks| {
             acks.handle_intake(self.key.clone(), report, confirm);
             Due::Soon
         });
@@ -234,14 +236,16 @@ impl ShareMembership {
     /// Proposes the urgent outcomes and reports. They wait for this call, so that a completed job and its credit share a commit.
     pub fn flush(&self) {
         if self.is_hurried.swap(false, Ordering::AcqRel) {
-            self.life.acks.add(self.lanes.home.group, |_| Due::Now);
+            self.incarnation
+                .acks
+                .add(self.lanes.home.group, |_| Due::Now);
         }
     }
 
     /// Tells all lanes that the member works. A lane whose messages wait behind those of other lanes would take it for stalled.
     pub fn report_work(&self) {
         for lane in self.lanes.all() {
-            self.life.acks.add(lane.group, |acks| {
+            self.incarnation.acks.add(lane.group, |acks| {
                 acks.handle_working(self.key.clone());
                 Due::Soon
             });
@@ -267,7 +271,7 @@ impl ShareMembership {
         if is_urgent(fate, self.window.load(Ordering::Relaxed)) {
             self.is_hurried.store(true, Ordering::Release);
         }
-        self.life.acks.add(lane.group, |acks| {
+        self.incarnation.acks.add(lane.group, |acks| {
             acks.handle_shared(key, number, fate);
             Due::Soon
         });
@@ -279,7 +283,7 @@ impl ShareMembership {
     }
 
     /// Records that the session ends with this connection.
-    pub fn is_last(&self) {
+    pub fn end_with_connection(&self) {
         self.is_last.store(true, Ordering::Release);
     }
 
@@ -384,7 +388,7 @@ impl MemberLanes {
 /// Returns a meta index from which on no route leads to the lanes of a queue that has ended.
 async fn without_queue(
     node: &Node,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     filter: &SubscriptionFilter,
     reply: &JoinShareReply,
 ) -> Result<u64, Refused> {
@@ -396,14 +400,15 @@ async fn without_queue(
         )
     };
     match withdrawal {
-        Some(command) => Ok(life.proposers.meta(command).await?.0),
+        Some(command) => Ok(incarnation.proposers.meta(command).await?.0),
         None => Ok(applied),
     }
 }
 
-fn keeper_of(node: &Node, filter: &SubscriptionFilter) -> Option<Keeper> {
+fn queue_route_of(node: &Node, filter: &SubscriptionFilter) -> Option<QueueRoute> {
     let meta = node.meta.read();
-    meta.routes().keeper(filter.share.as_ref()?, &filter.filter)
+    meta.routes()
+        .queue_route(filter.share.as_ref()?, &filter.filter)
 }
 
 impl Cluster {
@@ -414,16 +419,21 @@ impl Cluster {
         client: &[u8],
         epoch: u64,
     ) -> Option<ShareMembership> {
-        let life = self.node.life()?;
+        let incarnation = self.node.incarnation()?;
         let key = QueueKey {
             client: Bytes::copy_from_slice(client),
             epoch,
             share: filter.to_string().into(),
         };
-        let home = MemberLane::new(&self.node, &life, life.group_of(&key.share), key.clone());
+        let home = MemberLane::new(
+            &self.node,
+            &incarnation,
+            incarnation.group_of(&key.share),
+            key.clone(),
+        );
         Some(ShareMembership {
             node: Arc::clone(&self.node),
-            life,
+            incarnation,
             filter: filter.clone(),
             key,
             lanes: Arc::new(MemberLanes {
@@ -440,8 +450,8 @@ impl Cluster {
     }
 
     /// The route to the queue of a shared subscription, if it has one.
-    pub fn share_keeper(&self, filter: &SubscriptionFilter) -> Option<Keeper> {
-        keeper_of(&self.node, filter)
+    pub fn queue_route(&self, filter: &SubscriptionFilter) -> Option<QueueRoute> {
+        queue_route_of(&self.node, filter)
     }
 
     /// The last meta index that this node has applied.

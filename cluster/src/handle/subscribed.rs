@@ -23,7 +23,7 @@ pub struct Subscribed {
 /// Sets a filter's route to a session group if needed, and returns its meta index. This node may not have applied it yet.
 pub(super) async fn route(
     node: &Node,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     group: GroupId,
     filter: Bytes,
     wants: GroupWants,
@@ -33,5 +33,5 @@ pub(super) async fn route(
         return Ok(index);
     }
     let command = set_group_route(&filter, group, wants);
-    Ok(life.proposers.meta(command).await?.0)
+    Ok(incarnation.proposers.meta(command).await?.0)
 }

@@ -4,7 +4,7 @@ mod meter;
 mod pace;
 mod service;
 
-pub use flotte_cluster_steps::link::{Forwarded, Lane, Pushed};
+pub use flotte_cluster_steps::link::{Forwarded, Pushed, SizeClass};
 
 pub(crate) use self::meter::received_bytes;
 pub use self::service::ForwardWaiter;

@@ -11,7 +11,7 @@ use flotte_cluster_net::{Network, OutboundLink};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
 use flotte_cluster_steps::link::{
-    Affected, Forwarded, LIMITS, Lane, LinkLimits, LinkTable, Pushed, Queued, Sender,
+    Affected, Forwarded, LIMITS, LinkLimits, LinkTable, Pushed, Queued, Sender, SizeClass,
 };
 use flotte_proto::{Forward, LinkFrame, LinkReply};
 use futures::FutureExt as _;
@@ -69,10 +69,10 @@ struct Peer {
     meter: Meter,
     /// Signals that there is something to send.
     work: Notify,
-    /// Signals that a full lane has capacity again, or that the link has ended.
+    /// Signals that a full queue has capacity again, or that the link has ended.
     capacity: Notify,
     ended: CancellationToken,
-    /// When progress was last reported to the waiters in the lane for large messages.
+    /// When progress was last reported to the waiters in the queue for large messages.
     notified: Mutex<Option<Instant>>,
 }
 
@@ -115,14 +115,14 @@ impl Links {
         Pushed::Dropped
     }
 
-    /// Waits until a lane of the link has capacity, or the link has ended.
-    pub async fn capacity(&self, to: NodeRef, lane: Lane) {
+    /// Waits until a queue of the link has capacity, or the link has ended.
+    pub async fn capacity(&self, to: NodeRef, class: SizeClass) {
         let Some(peer) = self.peers.read().get(to).cloned() else {
             return;
         };
         loop {
             let changed = peer.capacity.notified();
-            if peer.ended.is_cancelled() || !peer.sender.lock().handle_waiting(lane) {
+            if peer.ended.is_cancelled() || !peer.sender.lock().handle_waiting(class) {
                 return;
             }
             changed.await;
@@ -434,8 +434,8 @@ mod tests {
         while links.push(to, Forward::default(), None) == Pushed::Accepted {}
         let waiter = || Some(Arc::new(Notified::default()) as Arc<dyn ForwardWaiter>);
         let full = links.push(to, Forward::default(), waiter());
-        assert_eq!(full, Pushed::Full(Lane::Main));
-        let mut capacity = Box::pin(links.capacity(to, Lane::Main));
+        assert_eq!(full, Pushed::Full(SizeClass::Main));
+        let mut capacity = Box::pin(links.capacity(to, SizeClass::Main));
         assert!(futures::poll!(capacity.as_mut()).is_pending(), "it is full");
         assert!(peer.poll_frame().is_some());
         let in_time = tokio::time::timeout(Duration::from_secs(60), capacity).await;

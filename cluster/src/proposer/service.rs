@@ -163,7 +163,7 @@ impl Service {
             self.queue.drain_into(&mut self.core);
             self.send_all();
             tokio::select! {
-                () = self.queue.news() => {}
+                () = self.queue.changed() => {}
                 (batch, share) = &mut self.next, if !self.next.is_terminated() => self.send(batch, share),
                 Some((sequence, reply)) = self.calls.next() => match self.core.handle_answer(sequence, reply) {
                     Outcome::Applied(index, replies) => {

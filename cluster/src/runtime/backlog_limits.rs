@@ -90,8 +90,8 @@ impl Backlogs {
     }
 
     /// The limits that are set or that follow from the machine.
-    pub fn room(&self) -> Limits {
-        self.current.read().budget.room()
+    pub fn budget(&self) -> Limits {
+        self.current.read().budget.available()
     }
 
     /// The limits beyond which queues drop messages.

@@ -12,8 +12,8 @@ use flotte_proto::{LoadRequest, envelope};
 use metrics::gauge;
 use tracing::{debug, error, info, warn};
 
-use super::clients::quotas::report_clients_room;
-use super::clients::retained::report_room;
+use super::clients::quotas::report_clients_budget;
+use super::clients::retained::report_budget;
 use super::members::draining::{announce_drain, correct_draining, serving};
 use super::node::Node;
 use crate::disk_space::{DiskState, Usage};
@@ -57,8 +57,8 @@ pub async fn run_upkeep(node: Arc<Node>) {
             shed_clients(&node).await;
         }
         correct_draining(&node).await;
-        report_room(&node).await;
-        report_clients_room(&node).await;
+        report_budget(&node).await;
+        report_clients_budget(&node).await;
         wait_for_check(&node, busy_until).await;
     }
 }

@@ -188,21 +188,21 @@ async fn applied(node: Arc<Node>, request: AppliedRequest) -> Body {
     node.meta_applied(request.index).await;
     // Read the index first. Each routing of an entry up to it has begun by then.
     let index = node.meta_group.applied();
-    if let Some(life) = node.life().filter(|_| request.routed) {
-        life.routings.wait().await;
+    if let Some(incarnation) = node.incarnation().filter(|_| request.routed) {
+        incarnation.routings.wait().await;
     }
     Body::AppliedResponse(AppliedResponse { index })
 }
 
 /// Passes the barrier for another node.
 async fn barrier(node: Arc<Node>, request: AppliedRequest) -> Body {
-    let (Some(life), index) = (node.life(), request.index) else {
+    let (Some(incarnation), index) = (node.incarnation(), request.index) else {
         return error("this node is not up");
     };
     let barrier = if request.routed {
-        &life.routed
+        &incarnation.routed
     } else {
-        &life.barrier
+        &incarnation.barrier
     };
     let passed = async {
         node.meta_applied(index).await;
@@ -218,10 +218,10 @@ async fn kick(node: Arc<Node>, request: KickRequest) -> Body {
     let Some(kick) = request.kick else {
         return error("a kick without its order");
     };
-    if let Some(life) = node.life()
-        && life.me == target(&kick)
+    if let Some(incarnation) = node.incarnation()
+        && incarnation.me == target(&kick)
     {
-        life.kicks.execute(&kick).await;
+        incarnation.kicks.execute(&kick).await;
     }
     Body::KickResponse(KickResponse {})
 }

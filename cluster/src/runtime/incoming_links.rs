@@ -26,7 +26,7 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
     let Ok(Ok(Some(first))) = timeout(FIRST_FRAME_MAX, link.frames.next()).await else {
         return;
     };
-    let Some(life) = node.life() else {
+    let Some(incarnation) = node.incarnation() else {
         let _ = link.replies.send(refuse("not up".into())).await;
         return;
     };
@@ -35,8 +35,8 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
         incarnation: from.incarnation,
     };
     let accepted = {
-        let mut inbox = life.inbox.lock();
-        inbox.handle_connect(life.me, sender, &first, &node.meta.read())
+        let mut inbox = incarnation.inbox.lock();
+        inbox.handle_connect(incarnation.me, sender, &first, &node.meta.read())
     };
     let from = match accepted {
         Ok((from, first)) => {
@@ -59,17 +59,17 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
             frame = link.frames.next() => {
                 let Ok(Some(frame)) = frame else { return };
                 received.increment(bytes_of(&frame));
-                if !under_lease(&node, &life).await {
+                if !under_lease(&node, &incarnation).await {
                     return;
                 }
-                let Some(reply) = deliver(&node, &life, &from, frame) else {
+                let Some(reply) = deliver(&node, &incarnation, &from, frame) else {
                     return;
                 };
                 reply
             }
             () = from.connection.due() => LinkReply::default(),
         };
-        let last = || life.inbox.lock().receiver.last(sender);
+        let last = || incarnation.inbox.lock().receiver.last(sender);
         let Some(reply) = from.complete(reply, last) else {
             return;
         };
@@ -82,20 +82,25 @@ pub async fn receive(node: Arc<Node>, from: PeerIdentity, mut link: InboundLink)
 
 /// Waits while this node has no lease. Its clients may have moved and must get no more messages here, especially not those that
 /// waited in a socket while the node was frozen. Returns false if this incarnation has ended.
-async fn under_lease(node: &Node, life: &Incarnation) -> bool {
+async fn under_lease(node: &Node, incarnation: &Incarnation) -> bool {
     if !node.lease.held() {
         tokio::select! {
             biased;
-            () = life.tasks.end.cancelled() => {}
+            () = incarnation.tasks.end.cancelled() => {}
             () = node.up() => {}
         }
     }
-    !life.tasks.end.is_cancelled()
+    !incarnation.tasks.end.is_cancelled()
 }
 
 /// Delivers a frame. Returns `None` if the stream must close.
-fn deliver(node: &Node, life: &Incarnation, from: &Caller, frame: LinkFrame) -> Option<LinkReply> {
-    let mut inbox = life.inbox.lock();
+fn deliver(
+    node: &Node,
+    incarnation: &Incarnation,
+    from: &Caller,
+    frame: LinkFrame,
+) -> Option<LinkReply> {
+    let mut inbox = incarnation.inbox.lock();
     // The inbox may not have seen the Down yet, and the wills of the clients of a gone node may already be published.
     if node.meta.read().is_gone(from.sender) {
         return None;

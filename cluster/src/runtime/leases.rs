@@ -74,12 +74,12 @@ impl Leases {
     }
 
     /// Renews the lease of an incarnation until the incarnation is declared Down.
-    pub async fn renew(&self, life: &Incarnation, outages: &Outages) {
+    pub async fn renew(&self, incarnation: &Incarnation, outages: &Outages) {
         let (node, group) = (&self.node, &self.node.meta_group);
-        let mut renewer = Renewer::new(life.me, node.config.node_down_after);
+        let mut renewer = Renewer::new(incarnation.me, node.config.node_down_after);
         let (mut tick, mut status) = (tick::interval(renewer.tick), group.watch());
         let mut calls = FuturesUnordered::new();
-        let is_up = || node.meta.read().is_up(life.me);
+        let is_up = || node.meta.read().is_up(incarnation.me);
         // This is false before an incarnation's first lease and during shutdown.
         let is_lost = || node.lease.lost_for_ns().is_some() && !node.leaving.is_cancelled();
         let mut asked = None;
@@ -113,7 +113,7 @@ impl Leases {
                     let can_apply = group.is_leader() || node.host.journal.has_capacity(0);
                     let unreached = node.meta.read().unreached(node.id, |id| node.network.connected(id));
                     if can_apply && let Some((to, mut request)) = renewer.poll_request(group.leader(), group.applied(), &unreached) {
-                        life.kicks.step(|kicks| kicks.attach_to(&mut request));
+                        incarnation.kicks.step(|kicks| kicks.attach_to(&mut request));
                         self.describe(&mut request);
                         let sent_ns = boot_ns();
                         let call = timeout(node.config.node_down_after, self.call(to, request));
@@ -126,10 +126,10 @@ impl Leases {
                         let voters = Arc::clone(&status.borrow().voters);
                         let full = full_groups(node.id, &node.meta.read(), &voters, &lease.full);
                         node.disk.set_full_groups(full);
-                        life.barrier.handle_lowest(lease.lowest_applied);
-                        life.kicks.handle_lease(lease);
+                        incarnation.barrier.handle_lowest(lease.lowest_applied);
+                        incarnation.kicks.handle_lease(lease);
                     }
-                    Renewed::Down => return warn!(incarnation = life.me.incarnation, "this incarnation was declared down"),
+                    Renewed::Down => return warn!(incarnation = incarnation.me.incarnation, "this incarnation was declared down"),
                     Renewed::Nothing => {}
                 },
                 Ok(()) = status.changed() => {}
@@ -210,8 +210,8 @@ async fn lead(
                     spawn_until(&node.shutdown, resign(Arc::clone(&node)));
                 }
                 observe(&node, core.leased(boot_ns()), &mut sightings.lock());
-                let life = node.life();
-                for mut down in core.handle_tick(life.as_ref().map(|life| life.me), boot_ns()) {
+                let incarnation = node.incarnation();
+                for mut down in core.handle_tick(incarnation.as_ref().map(|incarnation| incarnation.me), boot_ns()) {
                     down.seen_index = seen_index(&node, &down, &sightings.lock());
                     let name = node.name_of(NodeId(down.node_id));
                     match down.cut {
@@ -219,7 +219,7 @@ async fn lead(
                         false => warn!(node = name, "no lease renewals: declared down"),
                     }
                     // The proposer retries until the Down is committed or this incarnation ends.
-                    drop(life.as_ref().map(|life| life.proposers.meta(Command::Down(down))));
+                    drop(incarnation.as_ref().map(|incarnation| incarnation.proposers.meta(Command::Down(down))));
                 }
             }
         }

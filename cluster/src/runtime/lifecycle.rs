@@ -160,7 +160,7 @@ impl Runtime {
                 () = self.banned() => return self.node.die_banned(BANNED),
             };
             match begun {
-                Ok(life) => self.serve(Arc::new(life)).await,
+                Ok(incarnation) => self.serve(Arc::new(incarnation)).await,
                 Err(_) => tokio::time::sleep(AGAIN).await,
             }
             shutdown.cancel();
@@ -270,8 +270,8 @@ impl Runtime {
             seen_index: self.node.meta_group.last_log_at_start(),
             zone: node.config.zone.clone().unwrap_or_default(),
             keeps_zone: node.config.zone.is_none(),
-            clients_room: Some(node.config.storage.room()),
-            retained_room: node.retained_room.load(Ordering::Relaxed),
+            clients_budget: Some(node.config.storage.budget()),
+            retained_budget: node.retained_budget.load(Ordering::Relaxed),
         };
         let (up_index, _) = proposers.meta(meta_command::Command::Up(up)).await?;
         node.meta_applied(up_index).await;
@@ -316,35 +316,41 @@ impl Runtime {
     }
 
     /// Serves until this incarnation ends, then stops everything that belonged to it.
-    async fn serve(&self, life: Arc<Incarnation>) {
+    async fn serve(&self, incarnation: Arc<Incarnation>) {
         info!(
             node = self.node.config.node_name,
-            incarnation = life.me.incarnation,
+            incarnation = incarnation.me.incarnation,
             "up"
         );
         self.node.progress("up");
-        *self.node.life.write() = Some(Arc::clone(&life));
-        self.node.lives.send_modify(|lives| *lives += 1);
+        *self.node.incarnation.write() = Some(Arc::clone(&incarnation));
+        self.node
+            .incarnations
+            .send_modify(|incarnations| *incarnations += 1);
         let duties = ClientDuties {
             node: Arc::clone(&self.node),
-            life: Arc::clone(&life),
+            incarnation: Arc::clone(&incarnation),
         };
         duties.start();
-        life.tasks
-            .spawn(catch_up(Arc::clone(&self.node), Arc::clone(&life)));
-        life.tasks
-            .spawn(name_zone(Arc::clone(&self.node), Arc::clone(&life)));
+        incarnation
+            .tasks
+            .spawn(catch_up(Arc::clone(&self.node), Arc::clone(&incarnation)));
+        incarnation
+            .tasks
+            .spawn(name_zone(Arc::clone(&self.node), Arc::clone(&incarnation)));
         tokio::select! {
-            () = self.leases.renew(&life, &self.outages) => {}
-            () = life.tasks.end.cancelled() => {}
-            () = self.superseded(&life) => {}
+            () = self.leases.renew(&incarnation, &self.outages) => {}
+            () = incarnation.tasks.end.cancelled() => {}
+            () = self.superseded(&incarnation) => {}
             () = self.banned() => self.node.die_banned(BANNED),
         }
         self.node.lease.give_up();
-        *self.node.life.write() = None;
-        life.tasks.end.cancel();
-        life.links.end();
-        self.node.lives.send_modify(|lives| *lives += 1);
+        *self.node.incarnation.write() = None;
+        incarnation.tasks.end.cancel();
+        incarnation.links.end();
+        self.node
+            .incarnations
+            .send_modify(|incarnations| *incarnations += 1);
         if !self.node.leaving.is_cancelled() {
             warn!("this incarnation has ended: closing all clients");
             self.node.local.reset().await;
@@ -352,15 +358,15 @@ impl Runtime {
     }
 
     /// Resolves when the local replica no longer lists this incarnation as Up. Until then, ends the links to gone nodes.
-    async fn superseded(&self, life: &Incarnation) {
+    async fn superseded(&self, incarnation: &Incarnation) {
         let mut membership = self.node.meta.membership();
         loop {
             membership.borrow_and_update();
-            if !self.node.meta.read().is_up(life.me) {
+            if !self.node.meta.read().is_up(incarnation.me) {
                 return;
             }
-            life.links.handle_members();
-            life.inbox.lock().handle_meta(&self.node.meta.read());
+            incarnation.links.handle_members();
+            incarnation.inbox.lock().handle_meta(&self.node.meta.read());
             if membership.changed().await.is_err() {
                 return;
             }
@@ -370,7 +376,7 @@ impl Runtime {
     /// Shuts down gracefully, after the clients are gone. Returns whether this node has left the cluster permanently.
     pub async fn shutdown(&self) -> bool {
         self.node.leaving.cancel();
-        if let Some(life) = self.node.life() {
+        if let Some(incarnation) = self.node.incarnation() {
             hand_over(&self.node, self.node.all_groups(), Successors::Any).await;
             // Stop serving any remaining clients. Other nodes rely on this once the Down is committed.
             self.node.lease.retire();
@@ -379,13 +385,13 @@ impl Runtime {
                 return true;
             }
             let down = flotte_proto::Down {
-                node_id: life.me.node.0,
-                incarnation: life.me.incarnation,
+                node_id: incarnation.me.node.0,
+                incarnation: incarnation.me.incarnation,
                 term: 0,
                 cut: false,
                 seen_index: 0,
             };
-            let gone = life
+            let gone = incarnation
                 .proposers
                 .meta(flotte_proto::meta_command::Command::Down(down));
             // A committed Down saves the other nodes from waiting for T. A single node need not wait for the commit.

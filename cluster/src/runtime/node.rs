@@ -61,7 +61,7 @@ pub enum LogKey {
     /// A recovered cluster and the cluster that it has replaced both run.
     Rival,
     /// A retained message does not fit into the store.
-    RetainedRoom,
+    RetainedBudget,
     /// No replica of a group answers a read of its retained messages.
     SilentGroup(GroupId),
     /// The local replica of a group differs from that of its leader.
@@ -145,7 +145,7 @@ pub struct Node {
     pub lease: Arc<Lease>,
     pub local: Arc<dyn Local>,
     /// The current incarnation, while the node is Up.
-    pub life: RwLock<Option<Arc<Incarnation>>>,
+    pub incarnation: RwLock<Option<Arc<Incarnation>>>,
     pub groups: RwLock<BTreeMap<GroupId, Replica>>,
     /// Lets local clients read their durable sessions.
     pub remote: Arc<RemoteReads>,
@@ -158,11 +158,11 @@ pub struct Node {
     pub without_quorum: Mutex<Vec<GroupId>>,
     pub lines: Mutex<LogLimit<LogKey>>,
     /// Incremented whenever an incarnation comes Up or ends.
-    pub lives: watch::Sender<u64>,
+    pub incarnations: watch::Sender<u64>,
     /// An operator has asked this process to drain. The flag outlives incarnations.
     pub draining: AtomicBool,
     /// The memory that this node has for retained messages; 0 means no limit. The upkeep reports a change to the cluster.
-    pub retained_room: AtomicU64,
+    pub retained_budget: AtomicU64,
     pub disk: Disk,
     pub backlogs: Backlogs,
     pub verdicts: Verdicts,
@@ -174,21 +174,22 @@ pub struct Node {
 
 impl Node {
     /// The current incarnation, while the node is Up.
-    pub fn life(&self) -> Option<Arc<Incarnation>> {
-        self.life.read().clone()
+    pub fn incarnation(&self) -> Option<Arc<Incarnation>> {
+        self.incarnation.read().clone()
     }
 
     /// Resolves when this node is Up and holds its lease.
     pub async fn up(&self) {
-        let mut lives = self.lives.subscribe();
+        let mut incarnations = self.incarnations.subscribe();
         loop {
-            lives.borrow_and_update();
-            if self.life().is_some() && self.lease.held() {
+            incarnations.borrow_and_update();
+            if self.incarnation().is_some() && self.lease.held() {
                 return;
             }
             // Poll for the lease: it arrives with the first renewal after the Up.
             let _ =
-                tokio::time::timeout(std::time::Duration::from_millis(20), lives.changed()).await;
+                tokio::time::timeout(std::time::Duration::from_millis(20), incarnations.changed())
+                    .await;
         }
     }
 

@@ -13,7 +13,7 @@ use flotte_cluster_state::group::{QueueWatchers, Usage};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::clients::additions::Additions;
 use flotte_cluster_steps::clients::payloads::Payloads;
-use flotte_cluster_steps::clients::remote::{ANSWER_WITHIN, APPLIED_WITHIN, NEWS_EVERY, Source};
+use flotte_cluster_steps::clients::remote::{ANSWER_WITHIN, APPLIED_WITHIN, Source, UPDATES_EVERY};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{ManyAsked, SessionsRequest, SessionsResponse};
@@ -224,13 +224,13 @@ impl RemoteReads {
         Some(answer.many)
     }
 
-    /// Waits for news of a group, like `ask_replica`. Cancel safe: the next poll makes up for a lost answer.
-    pub async fn poll_news(&self, group: GroupId) -> Option<SessionsResponse> {
+    /// Waits for updates of a group, like `ask_replica`. Cancel safe: the next poll makes up for a lost answer.
+    pub async fn poll_updates(&self, group: GroupId) -> Option<SessionsResponse> {
         let (to, reads) = (self.choose(group)?, self.of(group));
-        let ask = Ask::News(reads.source.lock().begin_poll(to));
-        let news = self.call(to, group, 0, ask, NEWS_EVERY).await?;
-        reads.source.lock().handle_news(to, news.index);
-        Some(news)
+        let ask = Ask::Updates(reads.source.lock().begin_poll(to));
+        let updates = self.call(to, group, 0, ask, UPDATES_EVERY).await?;
+        reads.source.lock().handle_updates(to, updates.index);
+        Some(updates)
     }
 
     fn choose(&self, group: GroupId) -> Option<NodeId> {

@@ -102,10 +102,10 @@ fn config(dir: &std::path::Path) -> Config {
             bytes_max: 0,
         },
         retained_payload_max: usize::MAX,
-        retained_room: 0,
+        retained_budget: 0,
         storage: StorageLimits {
-            node_room: Usage::MAX,
-            node_room_of_user: Usage::MAX,
+            node_budget: Usage::MAX,
+            node_budget_of_user: Usage::MAX,
             all: Usage::MAX,
             user: Usage::MAX,
         },
@@ -253,20 +253,22 @@ async fn quotas_do_not_trust_a_replica_that_waits_for_its_snapshot() {
     let alone = node(dir.path(), &CancellationToken::new()).await;
     let (node, own, new) = (alone.node(), GroupId(1), GroupId(2));
     tokio::time::timeout(LIMIT, caught_up(node)).await.unwrap();
-    let life = node.life().unwrap();
-    let room = || {
-        let limits = limits_of(node, &life, own, None, &FarUsage::new());
+    let incarnation = node.incarnation().unwrap();
+    let budget = || {
+        let limits = limits_of(node, &incarnation, own, None, &FarUsage::new());
         Usage::from(limits.all.unwrap()).sessions
     };
-    let before = room();
+    let before = budget();
     node.remote.of(new).known.lock().usage = Some(Usage {
         sessions: 7,
         bytes: 0,
     });
-    assert_eq!(room(), before, "a replica knows better than a report");
-    life.caught_up.send_if_modified(|all| all.remove(&new));
-    assert_eq!(room(), before - 7);
-    assert_eq!(far_groups(&life, own), [new]);
+    assert_eq!(budget(), before, "a replica knows better than a report");
+    incarnation
+        .caught_up
+        .send_if_modified(|all| all.remove(&new));
+    assert_eq!(budget(), before - 7);
+    assert_eq!(far_groups(&incarnation, own), [new]);
     alone.shutdown().await;
 }
 

@@ -650,10 +650,10 @@ pub struct Member {
     pub unfit_groups: ::prost::alloc::vec::Vec<u32>,
     /// The sessions and wills that the member's memory has room for; the highest number = no limit. From feature level 9 on.
     #[prost(message, optional, tag = "45")]
-    pub clients_room: ::core::option::Option<Limits>,
+    pub clients_budget: ::core::option::Option<Limits>,
     /// The memory that the member has for retained messages, in bytes; 0 = no limit. From feature level 8 on.
     #[prost(uint64, tag = "60")]
-    pub retained_room: u64,
+    pub retained_budget: u64,
 }
 /// A listener of a node, with the address that clients use.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -715,7 +715,7 @@ pub mod meta_command {
         #[prost(message, tag = "42")]
         SetUnfitGroups(super::SetUnfitGroups),
         #[prost(message, tag = "43")]
-        SetClientsRoom(super::SetClientsRoom),
+        SetClientsBudget(super::SetClientsBudget),
         #[prost(message, tag = "50")]
         Restore(super::Restore),
         #[prost(message, tag = "60")]
@@ -723,7 +723,7 @@ pub mod meta_command {
         #[prost(message, tag = "61")]
         RemoveBan(super::RemoveBan),
         #[prost(message, tag = "62")]
-        SetRetainedRoom(super::SetRetainedRoom),
+        SetRetainedBudget(super::SetRetainedBudget),
         #[prost(message, tag = "63")]
         ChangeDeviceTopics(super::ChangeDeviceTopics),
     }
@@ -803,14 +803,14 @@ pub struct Up {
     pub keeps_zone: bool,
     /// As in Member.
     #[prost(message, optional, tag = "45")]
-    pub clients_room: ::core::option::Option<Limits>,
+    pub clients_budget: ::core::option::Option<Limits>,
     /// As in Member.
     #[prost(uint64, tag = "60")]
-    pub retained_room: u64,
+    pub retained_budget: u64,
 }
 /// Sets `Member.retained_room` of the proposing node. From feature level 8 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetRetainedRoom {
+pub struct SetRetainedBudget {
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
 }
@@ -828,9 +828,9 @@ pub struct SetUnfitGroups {
 }
 /// Sets `Member.clients_room` of the proposing node, which came Up before the cluster reached feature level 9. From that level on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetClientsRoom {
+pub struct SetClientsBudget {
     #[prost(message, optional, tag = "1")]
-    pub room: ::core::option::Option<Limits>,
+    pub budget: ::core::option::Option<Limits>,
 }
 /// Sets whether the proposing node is draining. The next Up overwrites this.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2320,11 +2320,11 @@ pub struct EnqueueReply {
     pub superseded: bool,
     /// A lane without a connected member has taken the message. Its home group may have ended the queue.
     #[prost(message, optional, tag = "56")]
-    pub unattended: ::core::option::Option<LaneMark>,
+    pub unattended: ::core::option::Option<LaneProgress>,
 }
 /// How far a lane has come. From level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LaneMark {
+pub struct LaneProgress {
     #[prost(uint64, tag = "1")]
     pub generation: u64,
     /// The log index at which the lane began in its own group.
@@ -2645,7 +2645,7 @@ pub struct SetLane {
     pub generation: u64,
     /// Set by a publisher's node: `EnqueueReply.unattended` of its message.
     #[prost(message, optional, tag = "4")]
-    pub unattended: ::core::option::Option<LaneMark>,
+    pub unattended: ::core::option::Option<LaneProgress>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLaneReply {
@@ -2799,7 +2799,7 @@ pub struct EndedShareRecord {
     pub share: ::prost::bytes::Bytes,
     /// Set for a lane outside the home group.
     #[prost(message, optional, tag = "2")]
-    pub lane: ::core::option::Option<LaneMark>,
+    pub lane: ::core::option::Option<LaneProgress>,
     /// The keys that it had accepted.
     #[prost(message, repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<OutboxKeysRecord>,
@@ -4105,7 +4105,7 @@ pub mod sessions_request {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Ask {
         #[prost(message, tag = "3")]
-        News(super::NewsAsked),
+        Updates(super::UpdatesAsked),
         #[prost(message, tag = "4")]
         Subscriptions(super::SubscriptionsAsked),
         #[prost(message, tag = "5")]
@@ -4269,7 +4269,7 @@ pub struct RetainedBranch {
 }
 /// Long poll for clients with new messages. Answered when there are such clients, or after a timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NewsAsked {
+pub struct UpdatesAsked {
     /// The caller starts polling and may have missed earlier notifications.
     #[prost(bool, tag = "1")]
     pub begins: bool,

@@ -208,13 +208,13 @@ impl Trend {
             (by_messages, BacklogLimit::Messages),
             (by_bytes, BacklogLimit::Bytes),
         ];
-        // Only the largest queues give way when a node's room is used up.
-        let rooms = pressures
+        // Only the largest queues give way when a node's budget is used up.
+        let budgets = pressures
             .iter()
-            .filter(|room| queue.bytes >= room.largest_bytes / 2);
+            .filter(|budget| queue.bytes >= budget.largest_bytes / 2);
         let all = own
             .into_iter()
-            .chain(rooms.map(|room| (room.full_in_s, room.limit)));
+            .chain(budgets.map(|budget| (budget.full_in_s, budget.limit)));
         let all = all.filter_map(|(left_s, limit)| Some((left_s?.max(1), limit)));
         all.min_by_key(|(left_s, _)| *left_s)
     }
@@ -273,8 +273,8 @@ fn fill(queue: &Queue<'_>) -> (f64, BacklogLimit) {
 /// The limit that has made a queue drop messages. The queue may have shrunk since, so this is the most likely one.
 fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
     let (fill, own) = fill(queue);
-    let room = pressures.iter().find_map(|room| room.tight);
-    room.filter(|_| fill < 0.9).unwrap_or(own)
+    let budget = pressures.iter().find_map(|budget| budget.tight);
+    budget.filter(|_| fill < 0.9).unwrap_or(own)
 }
 
 #[cfg(test)]
@@ -344,8 +344,8 @@ mod tests {
             own,
             "a larger queue gives way"
         );
-        let room = Some((7, BacklogLimit::Memory, 0));
-        assert_eq!(last(true, &[&memory(Some(7), 40_000)], &looks), room);
+        let budget = Some((7, BacklogLimit::Memory, 0));
+        assert_eq!(last(true, &[&memory(Some(7), 40_000)], &looks), budget);
     }
 
     #[test]

@@ -16,28 +16,28 @@ const GAP_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Growth {
     began: Instant,
     /// The rate is measured from here.
-    older: Mark,
+    older: Sample,
     /// Replaces `older` after [`SPAN`].
-    newer: Mark,
-    peak: Mark,
+    newer: Sample,
+    peak: Sample,
     peaks: u32,
     value: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Mark {
+struct Sample {
     at: Instant,
     value: u64,
 }
 
 impl Growth {
     pub(super) fn new(value: u64, now: Instant) -> Self {
-        let mark = Mark { at: now, value };
+        let sample = Sample { at: now, value };
         Self {
             began: now,
-            older: mark,
-            newer: mark,
-            peak: mark,
+            older: sample,
+            newer: sample,
+            peak: sample,
             peaks: 0,
             value,
         }
@@ -51,7 +51,7 @@ impl Growth {
         if has_caught_up || now - self.peak.at > GAP_MAX {
             *self = Self::new(value, now);
         } else if value > self.peak.value {
-            self.peak = Mark { at: now, value };
+            self.peak = Sample { at: now, value };
             self.peaks = self.peaks.saturating_add(1);
             if now - self.newer.at >= SPAN {
                 (self.older, self.newer) = (self.newer, self.peak);

@@ -51,11 +51,11 @@ pub(crate) async fn keep_watching(context: &Context) {
         watcher = returned;
         let notice = findings.notice.clone();
         // The first empty notice withdraws the previous one.
-        let has_news = [&notice, &outlook.own().notice].iter().any(|one| {
+        let has_updates = [&notice, &outlook.own().notice].iter().any(|one| {
             !one.problems.is_empty() || one.pressure.is_some() || one.first_limit.is_some()
         });
         outlook.set_own(findings);
-        if has_news {
+        if has_updates {
             queries::ask_all_within(shared, &notice, ANSWER_MAX).await;
         }
         tokio::time::sleep((PAUSE_FACTOR * took).clamp(PAUSE_MIN, PAUSE_MAX)).await;

@@ -1,10 +1,10 @@
-//! One look at the queues of all local replicas and at the node's room. It makes the findings, and writes the log lines.
+//! One look at the queues of all local replicas and at the node's budget. It makes the findings, and writes the log lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotte_api::backlogs::{BacklogLimit, FirstLimit};
-use flotte_cluster::handle::{BacklogRoom, Cluster, GroupCopies};
+use flotte_cluster::handle::{BacklogBudget, Cluster, GroupCopies};
 use flotte_cluster::id::GroupId;
 use flotte_core::metrics::Count;
 use metrics::counter;
@@ -29,15 +29,15 @@ const OTHER_ENDS: &str =
 #[derive(Default)]
 pub(super) struct Watcher {
     groups: BTreeMap<GroupId, Group>,
-    /// The room at the previous look, and the growth of its memory and of its disk space.
-    room: Option<(BacklogRoom, Growth, Growth)>,
-    is_room_filling: bool,
+    /// The budget at the previous look, and the growth of its memory and of its disk space.
+    budget: Option<(BacklogBudget, Growth, Growth)>,
+    is_budget_filling: bool,
     drops: Lines,
     ends: Lines,
     /// The drops of the queues that find no place in `drops` or `ends`.
     other_drops: Lines,
     warnings: Lines,
-    room_warnings: Lines,
+    budget_warnings: Lines,
 }
 
 impl Watcher {
@@ -50,18 +50,18 @@ impl Watcher {
                 .is_some_and(|group| group.is_calm(one, cluster.state_time_ms(one.group)))
         };
         // A derived limit moves with each measurement.
-        let percents = |room: BacklogRoom| {
+        let percents = |budget: BacklogBudget| {
             [
-                (room.memory_bytes, room.memory_max),
-                (room.disk_bytes, room.disk_max),
+                (budget.memory_bytes, budget.memory_max),
+                (budget.disk_bytes, budget.disk_max),
             ]
             .map(|(bytes, max)| (bytes, bytes.saturating_mul(100) / max.max(1)))
         };
-        let is_same_room = self
-            .room
-            .is_some_and(|(room, ..)| percents(room) == percents(cluster.backlog_room()));
+        let is_same_budget = self
+            .budget
+            .is_some_and(|(budget, ..)| percents(budget) == percents(cluster.backlog_budget()));
         let are_calm = all.len() == self.groups.len() && all.iter().all(is_calm);
-        if self.is_room_filling || !is_same_room || !are_calm {
+        if self.is_budget_filling || !is_same_budget || !are_calm {
             return false;
         }
         for copies in all {
@@ -82,9 +82,9 @@ impl Watcher {
         // A replica that is being copied to this node is no growth.
         let arriving = cluster.membership().arriving();
         if !arriving.is_empty() {
-            self.room = None;
+            self.budget = None;
         }
-        let pressure = self.observe_room(cluster.backlog_room(), now);
+        let pressure = self.observe_budget(cluster.backlog_budget(), now);
         let others = heard.iter().filter_map(|notice| notice.pressure.as_ref());
         for copies in all {
             let holders = others
@@ -116,14 +116,14 @@ impl Watcher {
         let mut problems = problems(&urgent);
         if let Some(sentence) = pressure
             .as_ref()
-            .and_then(|one| self.room_warning(&node, one))
+            .and_then(|one| self.budget_warning(&node, one))
         {
-            self.room_warnings
+            self.budget_warnings
                 .add(String::new(), || sentence.clone(), 0);
             problems.push(sentence);
         }
         for (key, sentence) in self.expiry_warnings(cluster) {
-            self.room_warnings.add(key, || sentence.clone(), 0);
+            self.budget_warnings.add(key, || sentence.clone(), 0);
             problems.push(sentence);
         }
         let first_limit = self.first_limit(cluster, &urgent, pressure.as_ref());
@@ -146,24 +146,24 @@ impl Watcher {
         }
     }
 
-    fn observe_room(&mut self, room: BacklogRoom, now: Instant) -> Option<Pressure> {
+    fn observe_budget(&mut self, budget: BacklogBudget, now: Instant) -> Option<Pressure> {
         let new = || {
             (
-                room,
-                Growth::new(room.memory_bytes, now),
-                Growth::new(room.disk_bytes, now),
+                budget,
+                Growth::new(budget.memory_bytes, now),
+                Growth::new(budget.disk_bytes, now),
             )
         };
-        let (seen, memory, disk) = self.room.get_or_insert_with(new);
-        *seen = room;
+        let (seen, memory, disk) = self.budget.get_or_insert_with(new);
+        *seen = budget;
         let both = [
             (
                 BacklogLimit::Memory,
                 memory,
-                room.memory_bytes,
-                room.memory_max,
+                budget.memory_bytes,
+                budget.memory_max,
             ),
-            (BacklogLimit::Disk, disk, room.disk_bytes, room.disk_max),
+            (BacklogLimit::Disk, disk, budget.disk_bytes, budget.disk_max),
         ];
         let both = both.map(|(limit, growth, bytes, max)| {
             growth.observe(bytes, now);
@@ -180,8 +180,8 @@ impl Watcher {
             .min_by_key(|(_, left_s, _)| left_s.unwrap_or(u64::MAX))?;
         let (fuller, _, percent) = both.into_iter().max_by_key(|(.., percent)| *percent)?;
         let tight = (percent > 50).then_some(fuller);
-        self.is_room_filling = full_in_s.is_some();
-        (tight.is_some() || self.is_room_filling).then(|| Pressure {
+        self.is_budget_filling = full_in_s.is_some();
+        (tight.is_some() || self.is_budget_filling).then(|| Pressure {
             limit,
             full_in_s,
             tight,
@@ -197,10 +197,10 @@ impl Watcher {
             .max()
     }
 
-    fn room_warning(&self, node: &str, pressure: &Pressure) -> Option<String> {
+    fn budget_warning(&self, node: &str, pressure: &Pressure) -> Option<String> {
         let left_s = pressure.full_in_s.filter(|left_s| *left_s < WARN_S)?;
         let (_, name, is_shared) = self.largest()?;
-        Some(words::room_fills(
+        Some(words::budget_fills(
             node,
             pressure.limit,
             left_s,
@@ -265,10 +265,10 @@ impl Watcher {
                 words::limit_of(limit, &words::owner(&queue.name, queue.shared)),
             ))
         });
-        let of_node = pressure.and_then(|room| {
+        let of_node = pressure.and_then(|budget| {
             Some((
-                room.full_in_s?,
-                words::limit_of(room.limit, &format!("node {}", cluster.node_name())),
+                budget.full_in_s?,
+                words::limit_of(budget.limit, &format!("node {}", cluster.node_name())),
             ))
         });
         let is_growing = of_queue.is_some() || of_node.is_some();
@@ -334,7 +334,7 @@ impl Watcher {
                 warn!(dropped, "{sentence}");
             }
         }
-        for lines in [&mut self.warnings, &mut self.room_warnings] {
+        for lines in [&mut self.warnings, &mut self.budget_warnings] {
             for (sentence, _) in lines.take_due(now) {
                 warn!("{sentence}");
             }
@@ -344,7 +344,7 @@ impl Watcher {
     }
 }
 
-/// A room that fills up has a warning of its own.
+/// A budget that fills up has a warning of its own.
 fn needs_warning(one: &Urgent) -> bool {
     let is_own = matches!(
         one.backlog.limit,
@@ -384,14 +384,14 @@ mod tests {
         let group = watcher.groups.entry(GroupId(1)).or_default();
         group.found.largest = Some((9, "backend".into(), false));
         let said = (0..=20).map(|second| {
-            let room = BacklogRoom {
+            let budget = BacklogBudget {
                 memory_bytes: second,
                 memory_max: 1 << 20,
                 disk_bytes: 10 * second,
                 disk_max: 6_200,
             };
-            let pressure = watcher.observe_room(room, start + Duration::from_secs(second))?;
-            watcher.room_warning("n1", &pressure)
+            let pressure = watcher.observe_budget(budget, start + Duration::from_secs(second))?;
+            watcher.budget_warning("n1", &pressure)
         });
         let said: Vec<String> = said.flatten().collect();
         let words = "the backlogs on node n1 will reach `session.backlog_disk` in about 10 min";

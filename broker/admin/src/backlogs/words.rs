@@ -46,13 +46,13 @@ pub(super) fn fills(one: &Urgent) -> String {
     )
 }
 
-pub(super) fn room_fills(node: &str, limit: BacklogLimit, left_s: u64, largest: &str) -> String {
+pub(super) fn budget_fills(node: &str, limit: BacklogLimit, left_s: u64, largest: &str) -> String {
     format!(
         "the backlogs on node {node} will reach `{}` in about {}, and the largest queues will then drop messages. The largest is \
          that of {largest}: let it be read, or {}",
         key(limit),
         time(left_s),
-        more_room(limit)
+        more_budget(limit)
     )
 }
 
@@ -117,7 +117,7 @@ fn remedy(one: &Urgent) -> String {
             return format!(
                 "it is among the largest on a node whose backlogs have reached `{}`. {action}, or {}",
                 key(limit),
-                more_room(limit)
+                more_budget(limit)
             );
         }
     };
@@ -135,7 +135,7 @@ fn remedy(one: &Urgent) -> String {
 }
 
 /// Unless its key is set, the limit of all backlogs follows from what is free.
-fn more_room(limit: BacklogLimit) -> String {
+fn more_budget(limit: BacklogLimit) -> String {
     let resource = match limit {
         BacklogLimit::Disk => "disk space",
         _ => "memory",

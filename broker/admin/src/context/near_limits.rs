@@ -123,16 +123,16 @@ fn of_retained(shared: &Shared, status: &Status) -> [LimitUse; 3] {
              `flotte ctl retained delete`, or raise the key"
         ),
     };
-    let (node, room) = status.retained_room.clone().unwrap_or_default();
+    let (node, budget) = status.retained_budget.clone().unwrap_or_default();
     [
         LimitUse {
             name: "retained_memory",
             used: status.retained_memory,
-            max: Some(room),
+            max: Some(budget),
             sentence: format!(
                 "retained messages take {{}} of the {} MiB that `limits.memory_high_water` of {node} leaves them, and those that do not \
                  fit are refused: delete some with `flotte ctl retained delete`, give that node more memory, or set its `retained.max_bytes`",
-                room >> 20
+                budget >> 20
             ),
         },
         of_key(

@@ -39,12 +39,12 @@ pub(crate) struct Findings {
 pub(crate) struct Notice {
     pub(crate) node: String,
     pub(crate) problems: Vec<String>,
-    /// `None` if the node's room neither fills up nor is tight.
+    /// `None` if the node's budget neither fills up nor is tight.
     pub(crate) pressure: Option<Pressure>,
     pub(crate) first_limit: Option<FirstLimit>,
 }
 
-/// A node's room for backlogs fills up or is tight.
+/// A node's budget for backlogs fills up or is tight.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Pressure {
     /// The limit that `full_in_s` refers to: memory or disk.
@@ -88,15 +88,15 @@ impl Outlook {
             .min_by_key(|first| first.in_s)
     }
 
-    /// This node's room for backlogs.
-    pub(crate) fn room(&self, shared: &Shared) -> BacklogRoom {
-        let room = shared.cluster().backlog_room();
+    /// This node's budget for backlogs.
+    pub(crate) fn budget(&self, shared: &Shared) -> BacklogRoom {
+        let budget = shared.cluster().backlog_budget();
         let limit = |max: u64| (max < u64::MAX).then_some(max);
         BacklogRoom {
-            memory_bytes: room.memory_bytes,
-            memory_max: limit(room.memory_max),
-            disk_bytes: room.disk_bytes,
-            disk_max: limit(room.disk_max),
+            memory_bytes: budget.memory_bytes,
+            memory_max: limit(budget.memory_max),
+            disk_bytes: budget.disk_bytes,
+            disk_max: limit(budget.disk_max),
             full_in_s: self
                 .own()
                 .notice

@@ -1,4 +1,4 @@
-//! Formats the stored queues, and the room that a node has for them.
+//! Formats the stored queues, and the budget that a node has for them.
 
 use flotte_api::backlogs::{Backlog, BacklogRoom, FirstLimit};
 use flotte_text::visible::cut;
@@ -50,7 +50,7 @@ pub(super) fn full_in(seconds: Option<u64>) -> String {
 }
 
 /// What the backlogs use on a node, and the limit that comes first in the cluster.
-pub(super) fn room(room: &BacklogRoom, first: Option<&FirstLimit>) -> String {
+pub(super) fn budget(budget: &BacklogRoom, first: Option<&FirstLimit>) -> String {
     let used = |bytes, max: Option<u64>| match max {
         Some(max) => format!("{} of {}", size(bytes), size(max)),
         None => format!("{} (no limit)", size(bytes)),
@@ -62,14 +62,14 @@ pub(super) fn room(room: &BacklogRoom, first: Option<&FirstLimit>) -> String {
             first.limit,
             duration(first.in_s)
         )),
-        None => room
+        None => budget
             .full_in_s
             .map(|left| format!(", full in {}", duration(left))),
     };
     format!(
         "{} in memory, {} on disk{}",
-        used(room.memory_bytes, room.memory_max),
-        used(room.disk_bytes, room.disk_max),
+        used(budget.memory_bytes, budget.memory_max),
+        used(budget.disk_bytes, budget.disk_max),
         left.unwrap_or_default()
     )
 }

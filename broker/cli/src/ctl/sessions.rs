@@ -62,12 +62,12 @@ pub(super) fn run(
                 && let Ok(Status {
                     node, first_limit, ..
                 }) = api.get("/status", &[])
-                && let Some(room) = &node.backlog_room
+                && let Some(budget) = &node.backlog_room
             {
                 note(format_args!(
                     "backlogs on {}: {}",
                     node.name,
-                    backlogs::room(room, first_limit.as_ref())
+                    backlogs::budget(budget, first_limit.as_ref())
                 ));
             }
             Ok(exit)

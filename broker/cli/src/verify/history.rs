@@ -12,7 +12,7 @@ use super::ranges::Ranges;
 const GAPS_MAX: usize = 10_000;
 /// How many examples of each fault are kept.
 const EXAMPLES_MAX: usize = 5;
-/// A mark records when and at which address a message was acknowledged. These are the interval and limit per stream.
+/// A sample records when and at which address a message was acknowledged. These are the interval and limit per stream.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 const MARKS_MAX: usize = 20_000;
 
@@ -45,7 +45,7 @@ pub struct Example {
     pub client: String,
     /// The topic and number of the message.
     pub message: Option<(String, u64)>,
-    /// For a lost message, the time of its acknowledgement, to one second. `None` if that mark was already discarded.
+    /// For a lost message, the time of its acknowledgement, to one second. `None` if that sample was already discarded.
     pub moment: Option<Moment>,
 }
 

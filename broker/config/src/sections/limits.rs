@@ -32,18 +32,18 @@ section! {
 }
 
 /// An idle node has some 40 MiB of resident memory. Most of that is its program, which the kernel can evict.
-const DEFAULT_MARK_MIN: u64 = 64 << 20;
+const DEFAULT_HIGH_WATER_MIN: u64 = 64 << 20;
 
 impl Config {
     /// The high-water mark in bytes: the set one, or else the default. `None` if the guard is off or the memory is unknown.
-    pub fn memory_mark(&self) -> Option<u64> {
-        self.memory_mark_within(memory::total())
+    pub fn high_water(&self) -> Option<u64> {
+        self.high_water_within(memory::total())
     }
 
-    fn memory_mark_within(&self, total: Option<u64>) -> Option<u64> {
-        let default = total.map(|total| (total / 4 * 3).max(DEFAULT_MARK_MIN));
-        let mark = self.memory_high_water.map(Size::value).or(default);
-        mark.filter(|_| self.memory_guard)
+    fn high_water_within(&self, total: Option<u64>) -> Option<u64> {
+        let default = total.map(|total| (total / 4 * 3).max(DEFAULT_HIGH_WATER_MIN));
+        let high_water = self.memory_high_water.map(Size::value).or(default);
+        high_water.filter(|_| self.memory_guard)
     }
 }
 
@@ -54,12 +54,12 @@ mod tests {
     #[test]
     fn the_mark_is_the_set_one_or_a_share_of_the_memory() {
         let mut config = Config::default();
-        assert_eq!(config.memory_mark_within(None), None);
-        assert_eq!(config.memory_mark_within(Some(256 << 20)), Some(192 << 20));
-        assert_eq!(config.memory_mark_within(Some(48 << 20)), Some(64 << 20));
+        assert_eq!(config.high_water_within(None), None);
+        assert_eq!(config.high_water_within(Some(256 << 20)), Some(192 << 20));
+        assert_eq!(config.high_water_within(Some(48 << 20)), Some(64 << 20));
         config.memory_high_water = Some(Size::mib(300));
-        assert_eq!(config.memory_mark_within(Some(256 << 20)), Some(300 << 20));
+        assert_eq!(config.high_water_within(Some(256 << 20)), Some(300 << 20));
         config.memory_guard = false;
-        assert_eq!(config.memory_mark_within(Some(256 << 20)), None);
+        assert_eq!(config.high_water_within(Some(256 << 20)), None);
     }
 }

@@ -119,19 +119,19 @@ impl Config {
     }
 
     /// The most memory that all durable queues can get on a node with this high-water mark.
-    pub fn backlog_memory_bytes(&self, mark: Option<u64>) -> u64 {
-        let of_node = mark.map_or(u64::MAX, |mark| {
-            (mark / 8 * 7).saturating_sub(PROGRAM_BYTES)
+    pub fn backlog_memory_bytes(&self, high_water: Option<u64>) -> u64 {
+        let of_node = high_water.map_or(u64::MAX, |high_water| {
+            (high_water / 8 * 7).saturating_sub(PROGRAM_BYTES)
         });
         self.backlog_memory.map_or(of_node, Size::value)
     }
 
     /// The memory of durable queues above which payloads go into files.
-    pub fn payload_memory_bytes(&self, mark: Option<u64>) -> u64 {
+    pub fn payload_memory_bytes(&self, high_water: Option<u64>) -> u64 {
         let asked = self.queue_memory.unwrap_or(Size::mib(128));
         let most = match self.backlog_memory {
             Some(set) => set.value() / 4,
-            None => (self.backlog_memory_bytes(mark) / 8).max(PAYLOAD_MEMORY_MIN),
+            None => (self.backlog_memory_bytes(high_water) / 8).max(PAYLOAD_MEMORY_MIN),
         };
         asked.value().min(most)
     }

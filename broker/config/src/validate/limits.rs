@@ -29,7 +29,7 @@ impl Capacity {
 
 /// One sentence for each finding.
 pub fn limit_warnings(config: &Config, capacity: Capacity) -> Vec<String> {
-    let (session, high_water) = (&config.session, config.limits.memory_mark());
+    let (session, high_water) = (&config.session, config.limits.high_water());
     let backlog_memory = Some(session.backlog_memory_bytes(high_water));
     let bytes = |size: Option<Size>| size.map(Size::value);
     let mut warnings = Vec::new();

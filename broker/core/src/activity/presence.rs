@@ -72,7 +72,7 @@ impl Presence {
 
     /// Waits for the oldest report.
     pub async fn next(&self) -> Option<Report> {
-        let (report, _room) = self.receiver.lock().await.recv().await?;
+        let (report, _budget) = self.receiver.lock().await.recv().await?;
         Some(report)
     }
 }

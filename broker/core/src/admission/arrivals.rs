@@ -32,12 +32,12 @@ impl Arrivals {
     }
 
     /// Whether any client can be evicted.
-    pub fn can_make_room(&self) -> bool {
+    pub fn can_make_space(&self) -> bool {
         self.silent.has(SILENT) || self.slow.has(SLOW)
     }
 
     /// Evicts one client. Returns `false` if no client has waited long enough.
-    pub fn make_room(&self) -> bool {
+    pub fn make_space(&self) -> bool {
         self.silent.evict_oldest(SILENT) || self.slow.evict_oldest(SLOW)
     }
 }

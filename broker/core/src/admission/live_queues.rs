@@ -47,7 +47,7 @@ impl Caps {
         let long = tokio::task::spawn_blocking(move || long_queues(&searching));
         let long = long.await.unwrap_or_default();
         self.next_search = Some(began + began.elapsed() * SEARCH_SHARE);
-        let rivals = [0, shared.cluster().backlog_room().memory_bytes];
+        let rivals = [0, shared.cluster().backlog_budget().memory_bytes];
         for kind in (0..2).filter(|kind| are_due[*kind]) {
             let sizes = long.iter().map(|(bytes, _)| bytes[kind]);
             let sizes: Vec<usize> = sizes.filter(|bytes| *bytes > SHORT_QUEUE_BYTES).collect();
@@ -78,10 +78,10 @@ struct Cap {
 impl Cap {
     fn is_due(&self, memory: Memory, now: Instant) -> bool {
         let is_short = memory.used >= line(memory, FIRST);
-        let has_news = self.changed.is_none_or(|(at, used)| {
+        let has_updates = self.changed.is_none_or(|(at, used)| {
             now >= at + SETTLE || is_short && memory.used > used + memory.high_water / 64
         });
-        has_news && (is_short || self.bytes.is_some())
+        has_updates && (is_short || self.bytes.is_some())
     }
 
     /// `sizes` are those of the queues above `SHORT_QUEUE_BYTES`. If they hold less than `rival_bytes`, the rival loses messages first.
@@ -131,7 +131,7 @@ fn long_queues(shared: &Shared) -> Vec<([usize; 2], Arc<Session>)> {
 mod tests {
     use super::*;
 
-    /// A node whose mark is 160 MiB, and whose durable queues hold 11 MiB. Returns the cap in MiB.
+    /// A node whose high-water mark is 160 MiB, and whose durable queues hold 11 MiB. Returns the cap in MiB.
     fn check(cap: &mut Cap, at: Instant, used: u64, sizes: &[usize]) -> Option<usize> {
         let memory = Memory {
             used: used << 20,

@@ -15,20 +15,20 @@ use crate::metrics::resident_bytes;
 use crate::state::Shared;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The interval above half of the mark. Links can fill the rest of a small node within a second.
+/// The interval above half of the high-water mark. Links can fill the rest of a small node within a second.
 const CHECK_NEAR_EVERY: Duration = Duration::from_millis(100);
 /// How often the limits of the cgroup are read again.
 const MEASURE_EVERY: Duration = Duration::from_secs(30);
 /// If a shortage lasts this long, throttling does not end it.
 const EASE_AFTER: Duration = Duration::from_secs(60);
 
-/// The memory that this node has for retained messages, or 0 for no limit. A quarter of the mark leaves space for a second copy:
-/// a snapshot that is written or installed keeps the messages that were replaced.
-pub fn retained_room(limits: &limits::Config, retained: &retained::Config) -> u64 {
-    let mark = limits.memory_mark().unwrap_or(0);
+/// The memory that this node has for retained messages, or 0 for no limit. A quarter of the high-water mark leaves space for a
+/// second copy: a snapshot that is written or installed keeps the messages that were replaced.
+pub fn retained_budget(limits: &limits::Config, retained: &retained::Config) -> u64 {
+    let high_water = limits.high_water().unwrap_or(0);
     match retained.max_bytes {
-        Some(_) => mark,
-        None => mark / 4,
+        Some(_) => high_water,
+        None => high_water / 4,
     }
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Surroundings {
 impl Surroundings {
     /// Returns `None` if the memory is not guarded.
     pub(super) fn measure(config: &limits::Config) -> Option<Self> {
-        let high_water = config.memory_mark()?;
+        let high_water = config.high_water()?;
         let free = memory::available().zip(resident_bytes());
         let bounds = [
             memory::total(),
@@ -52,7 +52,7 @@ impl Surroundings {
         ];
         Some(Self {
             high_water,
-            // A set mark suggests that other programs share the cgroup.
+            // A set high-water mark suggests that other programs share the cgroup.
             socket_bytes: match config.memory_high_water {
                 Some(_) => 0,
                 None => memory::socket_bytes(),
@@ -84,12 +84,12 @@ pub async fn watch_memory(shared: Arc<Shared>) {
             memory::measure_again();
         }
         let config = admission.config();
-        let (total, mark) = (memory::total(), config.memory_mark());
-        let is_news = logged.replace((total, mark)) != Some((total, mark));
-        if is_news {
-            log_limits(total, mark);
+        let (total, high_water) = (memory::total(), config.high_water());
+        let is_new = logged.replace((total, high_water)) != Some((total, high_water));
+        if is_new {
+            log_limits(total, high_water);
         }
-        if is_news || reviewed.is_none_or(|at| at.elapsed() >= CHECK_EVERY) {
+        if is_new || reviewed.is_none_or(|at| at.elapsed() >= CHECK_EVERY) {
             reviewed = Some(Instant::now());
             review(&shared, &config);
         }
@@ -105,16 +105,19 @@ pub async fn watch_memory(shared: Arc<Shared>) {
         let used = memory.map(|memory| memory.used);
         let ceiling = total.filter(|_| config.memory_high_water.is_none());
         let (ceiling, now) = (ceiling.map(|total| total / 10 * 9), Instant::now());
-        let in_force = mark.map(|mark| easing.mark(used.unwrap_or(0), mark, ceiling, now));
+        let in_force = high_water
+            .map(|high_water| easing.high_water(used.unwrap_or(0), high_water, ceiling, now));
         gauge!("flotte_memory_limit_bytes").set(total.unwrap_or(0) as f64);
         gauge!("flotte_memory_high_water_bytes").set(in_force.unwrap_or(0) as f64);
         admission
             .is_eased
-            .store(in_force != mark, Ordering::Relaxed);
+            .store(in_force != high_water, Ordering::Relaxed);
         admission.note_memory(used, in_force);
         let shortage = Arc::clone(&shared.limits.read().outbound.shortage);
         shortage.set_severe(admission.is_short_of_memory());
-        let is_near = used.zip(mark).is_some_and(|(used, mark)| used > mark / 2);
+        let is_near = used
+            .zip(high_water)
+            .is_some_and(|(used, high_water)| used > high_water / 2);
         let pause = if is_near {
             CHECK_NEAR_EVERY
         } else {
@@ -126,24 +129,29 @@ pub async fn watch_memory(shared: Arc<Shared>) {
 
 /// The work of each second.
 fn review(shared: &Shared, config: &limits::Config) {
-    let (admission, mark) = (&shared.admission, config.memory_mark());
+    let (admission, high_water) = (&shared.admission, config.high_water());
     let is_tight = |memory: Memory| memory.used > memory.high_water / 4 * 3;
     if admission.memory().is_some_and(is_tight) {
         // Memory that the allocator keeps would look like a shortage.
         crate::allocator::release();
     }
     *admission.surroundings.lock() = Surroundings::measure(config);
-    admission.send_buffers.review(mark);
-    shared.router.limit_fetched(mark.map(|mark| mark / 8));
-    let room = retained_room(config, &shared.config.retained);
-    shared.cluster().set_retained_room(room);
+    admission.send_buffers.review(high_water);
+    shared
+        .router
+        .limit_fetched(high_water.map(|high_water| high_water / 8));
+    let budget = retained_budget(config, &shared.config.retained);
+    shared.cluster().set_retained_budget(budget);
 }
 
-fn log_limits(total: Option<u64>, mark: Option<u64>) {
-    let (memory_mib, high_water_mib) = (total.map(|all| all >> 20), mark.map(|mark| mark >> 20));
-    match mark {
+fn log_limits(total: Option<u64>, high_water: Option<u64>) {
+    let (memory_mib, high_water_mib) = (
+        total.map(|all| all >> 20),
+        high_water.map(|high_water| high_water >> 20),
+    );
+    match high_water {
         None => info!(memory_mib, "memory is not guarded"),
-        Some(mark) if total.is_some_and(|total| mark >= total) => warn!(
+        Some(high_water) if total.is_some_and(|total| high_water >= total) => warn!(
             memory_mib,
             high_water_mib,
             "`limits.memory_high_water` is not below the memory of this node, so the node may be killed before it is reached"
@@ -152,24 +160,33 @@ fn log_limits(total: Option<u64>, mark: Option<u64>) {
     }
 }
 
-/// Raises the default mark for a node whose state cannot shrink below it. Otherwise that node would never take a client again,
-/// not even one that empties a queue. Pure: `now` is an argument.
+/// Raises the default high-water mark for a node whose state cannot shrink below it. Otherwise that node would never take a
+/// client again, not even one that empties a queue. Pure: `now` is an argument.
 #[derive(Debug, Default)]
 struct Easing {
-    /// When the usage reached the mark. Cleared 10 % below the mark.
+    /// When the usage reached the high-water mark. Cleared 10 % below it.
     above_since: Option<Instant>,
 }
 
 impl Easing {
-    /// The mark in force. A mark that an operator has set has no `ceiling`.
-    fn mark(&mut self, used: u64, mark: u64, ceiling: Option<u64>, now: Instant) -> u64 {
-        if used >= mark {
+    /// The high-water mark in force. One that an operator has set has no `ceiling`.
+    fn high_water(
+        &mut self,
+        used: u64,
+        high_water: u64,
+        ceiling: Option<u64>,
+        now: Instant,
+    ) -> u64 {
+        if used >= high_water {
             self.above_since.get_or_insert(now);
-        } else if used < mark / 10 * 9 {
+        } else if used < high_water / 10 * 9 {
             self.above_since = None;
         }
         let lasts = self.above_since.is_some_and(|at| now >= at + EASE_AFTER);
-        ceiling.filter(|_| lasts).unwrap_or(mark).max(mark)
+        ceiling
+            .filter(|_| lasts)
+            .unwrap_or(high_water)
+            .max(high_water)
     }
 }
 
@@ -182,8 +199,9 @@ mod tests {
     #[test]
     fn the_default_mark_rises_while_a_shortage_does_not_end() {
         let (mut easing, began) = (Easing::default(), Instant::now());
-        let mut at =
-            |s, used, ceiling| easing.mark(used, 750, ceiling, began + Duration::from_secs(s));
+        let mut at = |s, used, ceiling| {
+            easing.high_water(used, 750, ceiling, began + Duration::from_secs(s))
+        };
         assert_eq!(at(0, 760, Some(900)), 750);
         assert_eq!(at(59, 700, Some(900)), 750);
         assert_eq!(at(60, 700, Some(900)), 900);
@@ -199,8 +217,8 @@ mod tests {
             ..Default::default()
         };
         let mut retained = retained::Config::default();
-        assert_eq!(retained_room(&limits, &retained), 2 << 20);
+        assert_eq!(retained_budget(&limits, &retained), 2 << 20);
         retained.max_bytes = Some(Size::mib(6));
-        assert_eq!(retained_room(&limits, &retained), 8 << 20);
+        assert_eq!(retained_budget(&limits, &retained), 8 << 20);
     }
 }

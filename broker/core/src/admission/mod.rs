@@ -12,7 +12,7 @@ mod shortage;
 
 pub use arrivals::Arrivals;
 pub use descriptors::Descriptors;
-pub use memory::{retained_room, watch_memory};
+pub use memory::{retained_budget, watch_memory};
 pub use rate_limiter::RateLimiter;
 pub use send_buffers::{SendBuffers, UNSENT_BYTES};
 
@@ -146,9 +146,9 @@ pub struct Admission {
     surroundings: Mutex<Option<memory::Surroundings>>,
     /// Set while publishes are throttled, because a rate limit is configured or memory is short.
     throttles: AtomicBool,
-    /// Set when memory use reaches the high-water mark, cleared below 90 % of the mark.
+    /// Set when memory use reaches the high-water mark, cleared below 90 % of it.
     short_of_memory: AtomicBool,
-    /// Set while the default mark is raised.
+    /// Set while the default high-water mark is raised.
     is_eased: AtomicBool,
 }
 
@@ -189,7 +189,7 @@ impl Admission {
         let is_full = max.is_some_and(|max| connections >= max);
         // Evicting a client of the listener also frees a slot of the node.
         let full = listener.or(is_full.then_some(&self.arrivals));
-        if full.is_some_and(|arrivals| !arrivals.can_make_room()) {
+        if full.is_some_and(|arrivals| !arrivals.can_make_space()) {
             return Some(Refusal::TooMany);
         }
         if let Some(rate) = config.connect_rate
@@ -197,12 +197,12 @@ impl Admission {
         {
             return Some(Refusal::Rate);
         }
-        if full.is_some_and(|arrivals| !arrivals.make_room()) {
+        if full.is_some_and(|arrivals| !arrivals.make_space()) {
             return Some(Refusal::TooMany);
         }
         if self.descriptors.are_short(connections) {
             // Evict before the descriptors run out, because closing a connection takes a moment.
-            self.arrivals.make_room();
+            self.arrivals.make_space();
         }
         None
     }
@@ -212,7 +212,7 @@ impl Admission {
         let max = self.config.read().max_connections;
         if self.is_short_of_memory() {
             Some(Refusal::Memory)
-        } else if self.arrivals.can_make_room() {
+        } else if self.arrivals.can_make_space() {
             None
         } else if max.is_some_and(|max| connections >= max as usize) {
             Some(Refusal::TooMany)
@@ -274,18 +274,20 @@ impl Admission {
         self.short_of_memory.load(Ordering::Relaxed)
     }
 
-    /// Whether the default mark is raised, because the memory use has stayed near it.
-    pub fn is_mark_eased(&self) -> bool {
+    /// Whether the default high-water mark is raised, because the memory use has stayed near it.
+    pub fn is_high_water_eased(&self) -> bool {
         self.is_eased.load(Ordering::Relaxed)
     }
 
-    fn note_memory(&self, used: Option<u64>, mark: Option<u64>) {
-        // The shortage ends well below the mark. Otherwise the state could flip every second.
-        let end = |mark| match self.is_short_of_memory() {
-            true => mark / 10 * 9,
-            false => mark,
+    fn note_memory(&self, used: Option<u64>, high_water: Option<u64>) {
+        // The shortage ends well below the high-water mark. Otherwise the state could flip every second.
+        let end = |high_water| match self.is_short_of_memory() {
+            true => high_water / 10 * 9,
+            false => high_water,
         };
-        let short = used.zip(mark).is_some_and(|(used, mark)| used >= end(mark));
+        let short = used
+            .zip(high_water)
+            .is_some_and(|(used, high_water)| used >= end(high_water));
         gauge!("flotte_memory_above_high_water").set(f64::from(u8::from(short)));
         if self.short_of_memory.swap(short, Ordering::Relaxed) == short {
             return;
@@ -294,7 +296,7 @@ impl Admission {
         if short {
             warn!(
                 used,
-                mark,
+                mark = high_water,
                 "memory is short: refusing new clients and subscriptions, and throttling publishers. Clients with a backlog still get in: see `limits.memory_high_water`"
             );
         } else {

@@ -34,8 +34,8 @@ impl SendBuffers {
     /// Call when a write could not finish.
     pub fn handle_blocked(&self, socket: &Arc<Socket>) {
         let (mut full, address) = (self.full.lock(), Arc::as_ptr(socket).addr());
-        let has_room = full.len() < self.full_max.load(Ordering::Relaxed);
-        if has_room && !full.contains_key(&address) && socket.is_congested() {
+        let has_space = full.len() < self.full_max.load(Ordering::Relaxed);
+        if has_space && !full.contains_key(&address) && socket.is_congested() {
             socket.limit_unsent(None);
             full.insert(address, Arc::downgrade(socket));
         }

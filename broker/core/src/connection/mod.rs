@@ -83,6 +83,17 @@ enum Event {
 
 /// A client after its CONNECT was accepted.
 ///
+/// Its methods are spread over the modules below this one, by subject. Each wake-up runs them in this order:
+///
+/// 1. `poll_*` finds the next `Event`.
+/// 2. `handle` acts on it. `process` then decodes the input, and gives each packet to a `handle_*` method.
+/// 3. A handler validates with `check_*` and `may_*`. It proposes to the cluster with `commit*`, and delivers with `route*`. It never
+///    waits: unfinished work goes into `waiting`, `requests` or `rare`, and a later event continues it.
+/// 4. `finish_wake_up` writes the answers and sets the timers.
+/// 5. If a step has returned an [`End`], `close_in_turn` commits that end and closes the socket.
+///
+/// At any step, `is_*` only asks, and `note_*` only records an event for operators.
+///
 /// Thousands of connections are idle most of the time. So rarely used state is boxed.
 pub struct Connection {
     worker: Rc<Worker>,
@@ -417,7 +428,7 @@ impl Connection {
         let router = &self.worker.shared.router;
         router.feed(&self.session);
         let mut output = self.session.output().lock();
-        if self.session.stored().is_none() {
+        if !self.session.is_durable() {
             router.take_jobs(&self.session, &mut output);
         }
         let needs_flush = output.needs_flush();

@@ -43,7 +43,7 @@ impl Connection {
             Packet::PubComp(ack) => self.acknowledge(true, |out, now, buf| {
                 out.handle_pubcomp(ack.packet_id, now, buf)
             }),
-            Packet::PubRel(release) if self.session.stored().is_some() => {
+            Packet::PubRel(release) if self.session.is_durable() => {
                 self.release_stored(release.packet_id)
             }
             Packet::PubRel(PubRel { packet_id, .. }) => {
@@ -107,7 +107,7 @@ impl Connection {
     fn disconnected(&self, disconnect: &Disconnect) -> End {
         let expiry_s = disconnect.properties.session_expiry();
         // [MQTT-3.14.2-2]: DISCONNECT cannot make a session durable if CONNECT set an expiry of 0.
-        if expiry_s.is_some_and(|expiry| expiry > 0) && !self.session.is_durable() {
+        if expiry_s.is_some_and(|expiry| expiry > 0) && !self.session.outlives_connection() {
             return End::Refused(ReasonCode::ProtocolError);
         }
         let max = self.worker.shared.config.mqtt.session_expiry_max_s;

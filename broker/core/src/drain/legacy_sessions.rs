@@ -39,7 +39,7 @@ pub async fn end_them(shared: Arc<Shared>) {
 
 fn legacy(shared: &Shared) -> Vec<Arc<Session>> {
     let mut sessions = shared.registry.all();
-    sessions.retain(|session| session.is_resumable() && session.stored().is_none());
+    sessions.retain(|session| session.is_resumable() && !session.is_durable());
     sessions
 }
 

@@ -99,7 +99,7 @@ fn send(shared: &Arc<Shared>, going: Vec<Arc<Session>>, to: Vec<NodeId>) {
 /// Picks the clients to move. Prefers MQTT 5.0 clients, because they can be referred to another node.
 fn pick_clients(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Session>> {
     // Skip durable sessions that are not replicated: no other node has them.
-    sessions.retain(|session| session.stored().is_some() || !session.is_durable());
+    sessions.retain(|session| session.is_durable() || !session.outlives_connection());
     sessions.sort_by_key(|session| session.output().lock().version() != Some(Version::V5));
     sessions.truncate(count);
     sessions

@@ -45,7 +45,7 @@ impl Intake {
             Ok(stream) => (stream, self.refusal()),
             Err(stream) => {
                 // Free a descriptor for the next client.
-                admission.arrivals.make_room();
+                admission.arrivals.make_space();
                 (stream, Some(Refusal::Files))
             }
         };

@@ -95,7 +95,7 @@ impl Router {
         let allowed = allowed_qos(rules, &self.notices, topic, session, target.qos);
         match allowed {
             // A durable session gets QoS 1 and 2 from its group, lowered on sending. Lowering to 0 here would deliver twice.
-            Some(_) if session.stored().is_some() => {}
+            Some(_) if session.is_durable() => {}
             Some(qos) => target.qos = qos,
             None if self.records_events => {
                 let why = || refusal(rules, topic, session).to_string();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
-use flotte_cluster::link::Lane;
+use flotte_cluster::link::SizeClass;
 use flotte_cluster::wire::{Enqueue, EnqueueReply};
 use flotte_config::durability::Ack;
 use flotte_mqtt::QoS;
@@ -19,7 +19,7 @@ use crate::session::now_ms;
 
 /// Whether the disks of the session groups have room for a QoS 1 or 2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskRoom {
+pub enum DiskVerdict {
     Enough,
     Lacking,
     /// Only the group of the topic's owner is full. The message needs no room if that group has no subscriber for it.
@@ -28,18 +28,22 @@ pub enum DiskRoom {
 
 impl Matched {
     /// Judges the groups that would store a message. `is_full` tells which groups take no new data.
-    pub fn disk_room(&self, message: &Outgoing, is_full: impl Fn(GroupId) -> bool) -> DiskRoom {
+    pub fn disk_verdict(
+        &self,
+        message: &Outgoing,
+        is_full: impl Fn(GroupId) -> bool,
+    ) -> DiskVerdict {
         let storing = self.storing_groups(message.qos);
         let mut full = storing.filter(|group| is_full(*group));
         let owner = self.owner.map(|owner| owner.group);
         let is_deletion = message.retain && message.payload.is_empty();
         // The owner's group occurs a second time if it also holds a shared queue for the message.
         match (full.next(), full.next()) {
-            (None, _) => DiskRoom::Enough,
+            (None, _) => DiskVerdict::Enough,
             // A deletion frees room in that group.
-            (first, None) if first == owner && is_deletion => DiskRoom::Enough,
-            (Some(group), None) if Some(group) == owner => DiskRoom::OwnerFull(group),
-            _ => DiskRoom::Lacking,
+            (first, None) if first == owner && is_deletion => DiskVerdict::Enough,
+            (Some(group), None) if Some(group) == owner => DiskVerdict::OwnerFull(group),
+            _ => DiskVerdict::Lacking,
         }
     }
 
@@ -86,13 +90,13 @@ impl Router {
         (!is_early).then_some(completion)
     }
 
-    /// Hands a message to the groups with matching durable sessions. Returns a group and lane that is full, if any.
+    /// Hands a message to the groups with matching durable sessions. Returns the group and size class of a full queue, if any.
     pub(super) fn enqueue_in_groups(
         &self,
         message: &Outgoing,
         matched: &Matched,
         completion: Option<&Arc<Completion>>,
-    ) -> Option<(GroupId, Lane)> {
+    ) -> Option<(GroupId, SizeClass)> {
         let is_reliable = message.route_qos() > QoS::AtMostOnce;
         let skipped = matched
             .owner
@@ -139,8 +143,8 @@ impl Router {
                     completion.handle_enqueued(&reply);
                 }
             };
-            let lane = self.cluster().enqueue(*group, enqueue, progress, done);
-            full = lane.map(|lane| (*group, lane)).or(full);
+            let class = self.cluster().enqueue(*group, enqueue, progress, done);
+            full = class.map(|class| (*group, class)).or(full);
         }
         full
     }

@@ -153,7 +153,7 @@ struct SessionWatcher {
 }
 
 impl QueueWatcher for SessionWatcher {
-    fn news(&self) {
+    fn wake(&self) {
         if let Some(session) = self.session.upgrade() {
             self.router.feed(&session);
         }

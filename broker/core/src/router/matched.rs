@@ -227,8 +227,8 @@ impl Router {
             share: self.share(&filter),
             members: target.members,
             queue: target
-                .keeper
-                .map(|keeper| keeper.queue_of(publisher.as_bytes())),
+                .queue_route
+                .map(|queue_route| queue_route.queue_of(publisher.as_bytes())),
         }
     }
 

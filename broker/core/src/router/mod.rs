@@ -21,7 +21,7 @@ mod subscriptions;
 
 use announce::Announcements;
 pub use completion::{AckTarget, Completion};
-pub use enqueue::DiskRoom;
+pub use enqueue::DiskVerdict;
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
 pub(crate) use outgoing::encode_properties;
 pub use outgoing::{Outgoing, properties_from, qos_from, topic_from};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::{Bytes, BytesMut};
 use flotte_cluster::handle::ForwardWaiter;
 use flotte_cluster::id::{GroupId, NodeRef};
-use flotte_cluster::link::{Lane, Pushed};
+use flotte_cluster::link::{Pushed, SizeClass};
 use flotte_cluster::wire::{Forward, Origin};
 use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
@@ -37,10 +37,10 @@ pub struct PublishOutcome {
 /// A destination that is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Full {
-    /// A lane of the link to a node.
-    Link(NodeRef, Lane),
-    /// A lane of the queue to a session group.
-    Group(GroupId, Lane),
+    /// The queue of the link to a node, for one size class.
+    Link(NodeRef, SizeClass),
+    /// The queue to a session group, for one size class.
+    Group(GroupId, SizeClass),
 }
 
 impl Router {
@@ -108,13 +108,13 @@ impl Router {
             }
         }
         let for_groups = self.awaits_groups(message, matched, completion);
-        if let Some((group, lane)) = self.enqueue_in_groups(message, matched, for_groups) {
-            outcome.full = Some(Full::Group(group, lane));
+        if let Some((group, class)) = self.enqueue_in_groups(message, matched, for_groups) {
+            outcome.full = Some(Full::Group(group, class));
         }
         for share in &matched.shares {
             if let Some(group) = share.queue_group(message.route_qos()) {
-                if let Some(lane) = self.enqueue_shared(message, share, group, for_groups) {
-                    outcome.full = Some(Full::Group(group, lane));
+                if let Some(class) = self.enqueue_shared(message, share, group, for_groups) {
+                    outcome.full = Some(Full::Group(group, class));
                 }
                 continue;
             }
@@ -209,7 +209,7 @@ impl Router {
         for target in targets {
             let qos = message.qos.min(target.qos);
             let is_queued = message.route_qos().min(target.qos) > QoS::AtMostOnce;
-            if (is_queued || stores_qos0) && target.session.stored().is_some() {
+            if (is_queued || stores_qos0) && target.session.is_durable() {
                 // A durable session gets this message from its session group.
                 continue;
             }
@@ -244,7 +244,8 @@ impl Router {
                 subscription_ids: &target.ids,
             };
             // Only a durable session resends.
-            let is_final = is_plain && (qos == QoS::AtMostOnce || !target.session.is_durable());
+            let is_final =
+                is_plain && (qos == QoS::AtMostOnce || !target.session.outlives_connection());
             let sent = is_final.then(|| output.send_borrowed(copy)).flatten();
             let dirty = sent.unwrap_or_else(|| {
                 let delivery = Delivery {
@@ -282,8 +283,8 @@ impl Router {
 
 impl PublishOutcome {
     fn note(&mut self, pushed: Pushed, node: NodeRef) {
-        if let Pushed::Full(lane) = pushed {
-            self.full = Some(Full::Link(node, lane));
+        if let Pushed::Full(class) = pushed {
+            self.full = Some(Full::Link(node, class));
         }
     }
 }

@@ -264,7 +264,7 @@ impl FilterSubscribers {
 impl Subscriber {
     /// Tells whether messages of every QoS must be routed to this node. A durable session gets QoS 1 and 2 from its group.
     fn wants_all(&self) -> bool {
-        self.session.stored().is_none() || self.options.qos == QoS::AtMostOnce
+        !self.session.is_durable() || self.options.qos == QoS::AtMostOnce
     }
 
     fn target(&self) -> Target {

@@ -62,7 +62,7 @@ pub struct Session {
     /// The epoch of the latest Open. It fences all older connections.
     epoch: AtomicU64,
     /// The session outlives its connection.
-    durable: AtomicBool,
+    outlives_connection: AtomicBool,
     /// The session has ended and gets no more deliveries.
     ended: AtomicBool,
     output: Mutex<Output>,
@@ -162,7 +162,7 @@ impl Session {
         Session {
             client,
             epoch: AtomicU64::new(0),
-            durable: AtomicBool::new(false),
+            outlives_connection: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             output: Mutex::new(Output::new(Outbound::new(Arc::clone(&limits.outbound)))),
             inbound: Mutex::new(Inbound::new(limits.inbound)),
@@ -226,9 +226,14 @@ impl Session {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Tells whether the session outlives its connection.
+    /// Tells whether the cluster stores the session.
     pub fn is_durable(&self) -> bool {
-        self.durable.load(Ordering::Acquire)
+        self.stored.is_some()
+    }
+
+    /// Tells whether the session outlives its connection.
+    pub fn outlives_connection(&self) -> bool {
+        self.outlives_connection.load(Ordering::Acquire)
     }
 
     pub fn is_ended(&self) -> bool {
@@ -236,8 +241,8 @@ impl Session {
     }
 
     /// Sets whether the session outlives its connection.
-    pub fn set_durable(&self, durable: bool) {
-        self.durable.store(durable, Ordering::Release);
+    pub fn set_outlives_connection(&self, outlives: bool) {
+        self.outlives_connection.store(outlives, Ordering::Release);
     }
 
     /// The outbound half and its socket. Hold the lock only to encode and write.
@@ -343,12 +348,12 @@ impl Session {
 
     /// Tells whether this local `Session` ends with its connection.
     pub fn ends_with_connection(&self) -> bool {
-        self.doomed.load(Ordering::Acquire) || !self.is_durable() || self.stored().is_some()
+        self.doomed.load(Ordering::Acquire) || !self.outlives_connection() || self.is_durable()
     }
 
     /// Tells whether the client can resume the session, on this node or another.
     pub fn is_resumable(&self) -> bool {
-        self.is_durable() && !self.doomed.load(Ordering::Acquire)
+        self.outlives_connection() && !self.doomed.load(Ordering::Acquire)
     }
 }
 

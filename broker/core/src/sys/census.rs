@@ -29,12 +29,13 @@ impl Census {
         let mut census = Census::default();
         for session in shared.registry.all() {
             let connected = session.is_connected();
-            census.sessions[usize::from(session.is_durable())][usize::from(connected)] += 1;
+            census.sessions[usize::from(session.outlives_connection())][usize::from(connected)] +=
+                1;
             let output = session.output().lock();
             let (copies, inflight) = output.counts();
             census.copies += (copies - output.held_stored()) as u64;
             census.inflight += inflight as u64;
-            if session.stored().is_none() {
+            if !session.is_durable() {
                 census.copy_bytes += output.held_bytes() as u64;
                 census.nearly_full += u64::from(output.is_nearly_full());
             }

@@ -27,7 +27,7 @@ fn append(journal: &Journal, group: GroupId, records: Vec<Record>) -> Result<(),
 
 fn purge(journal: &Journal, group: GroupId, index: u64) -> Result<(), JournalError> {
     let (done, reported) = report();
-    journal.purge(group, Mark { index, term: 1 }, done);
+    journal.purge(group, LogPosition { index, term: 1 }, done);
     reported.recv().unwrap()
 }
 
@@ -58,7 +58,7 @@ fn everything_survives_reopening() {
         assert_eq!(journal.last(ONE), Some((7, 1)));
         assert_eq!(journal.term(ONE, 4), Some(1));
         assert_eq!(journal.term(ONE, 8), None);
-        assert_eq!(journal.purged(ONE), Some(Mark { index: 2, term: 1 }));
+        assert_eq!(journal.purged(ONE), Some(LogPosition { index: 2, term: 1 }));
         assert_eq!(journal.vote(ONE), Some(Bytes::from_static(b"vote")));
         assert_eq!(
             journal.read(ONE, 0..100, usize::MAX).unwrap(),
@@ -183,7 +183,10 @@ fn purge_beyond_the_end_empties_the_log_and_sets_the_next_index() {
     append(&journal, ONE, records(11, 1, 1)).unwrap();
     drop(journal);
     let journal = open(&dir, JournalConfig::default());
-    assert_eq!(journal.purged(ONE), Some(Mark { index: 10, term: 1 }));
+    assert_eq!(
+        journal.purged(ONE),
+        Some(LogPosition { index: 10, term: 1 })
+    );
     assert_eq!(journal.first_index(ONE), Some(11));
 }
 
@@ -320,7 +323,7 @@ fn old_segments_are_reclaimed_but_votes_and_purge_marks_stay() {
     );
     assert_eq!(
         journal.purged(GroupId(4)),
-        Some(Mark { index: 77, term: 1 })
+        Some(LogPosition { index: 77, term: 1 })
     );
     assert_eq!(
         journal.read(ONE, 0..200, usize::MAX).unwrap(),
@@ -380,7 +383,7 @@ fn purged_segment_stays_readable_for_its_holder() {
         rig.submit(1, Step::Append(records(index, 1, 400)));
         rig.submit(
             1,
-            Step::Purge(Mark {
+            Step::Purge(LogPosition {
                 index: index - 1,
                 term: 1,
             }),
@@ -443,7 +446,7 @@ fn waiting_callers_all_get_through_a_small_queue() {
                         journal
                             .purge_durably(
                                 group,
-                                Mark {
+                                LogPosition {
                                     index: index - 5,
                                     term: 1,
                                 },

@@ -214,13 +214,13 @@ fn segment_stays_until_the_purge_of_its_entries_is_durable() {
             rig.turn().unwrap();
         }
         rig.submit(2, Step::Append(records(1, 20, 500)));
-        rig.submit(2, Step::Purge(Mark { index: 20, term: 1 }));
+        rig.submit(2, Step::Purge(LogPosition { index: 20, term: 1 }));
         if purges == 2 {
-            rig.submit(1, Step::Purge(Mark { index: 1, term: 1 }));
+            rig.submit(1, Step::Purge(LogPosition { index: 1, term: 1 }));
         }
         let batch = rig.shared.take();
         let world = rig.world().clone();
-        rig.submit(1, Step::Purge(Mark { index: 2, term: 1 }));
+        rig.submit(1, Step::Purge(LogPosition { index: 2, term: 1 }));
         rig.writer.turn(batch).unwrap();
         let after = Rig::open(&disk.reboot(Fate::AllLost), small()).unwrap();
         assert_eq!(

@@ -46,7 +46,7 @@ fn full_disk_accepts_votes_and_purges_and_then_recovers() {
     let last = world.log(1).next() - 1;
     for step in [
         Step::Vote(Bytes::from_static(b"v")),
-        Step::Purge(Mark {
+        Step::Purge(LogPosition {
             index: last - 1,
             term: 1,
         }),
@@ -76,7 +76,7 @@ fn full_disk_still_opens_and_can_be_purged() {
     let last = world.log(1).next() - 1;
     rig.submit(
         1,
-        Step::Purge(Mark {
+        Step::Purge(LogPosition {
             index: last,
             term: 1,
         }),
@@ -211,7 +211,7 @@ fn a_vote_that_could_not_be_written_again_keeps_its_segment() {
         // The fault hits the first purge, or the copying of the vote after that purge.
         disk.fail(Fault::NoSpaceLater(writes));
         for index in [20, 30] {
-            rig.submit(1, Step::Purge(Mark { index, term: 1 }));
+            rig.submit(1, Step::Purge(LogPosition { index, term: 1 }));
             rig.turn().unwrap();
         }
         assert_eq!(reopened(&rig), *rig.world(), "{writes}");
@@ -296,11 +296,11 @@ fn lack_of_space_is_reported_before_an_append_fails_and_ends_with_a_purge() {
         futures::executor::block_on(append).unwrap();
     }
     assert!(last > 40, "{last} entries are less than three segments");
-    let mark = Mark {
+    let boundary = LogPosition {
         index: last,
         term: 1,
     };
-    futures::executor::block_on(journal.purge_durably(group, mark)).unwrap();
+    futures::executor::block_on(journal.purge_durably(group, boundary)).unwrap();
     let begin = std::time::Instant::now();
     while !journal.has_capacity(200) {
         assert!(begin.elapsed() < super::sim::LIMIT, "{journal:?}");

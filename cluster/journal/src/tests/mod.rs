@@ -22,7 +22,7 @@ use super::disk::Disk;
 use super::queue::{Op, Request, Shared};
 use super::recover::{self, Opened};
 use super::writer::Writer;
-use super::{Done, Durability, GroupId, JournalConfig, JournalError, Mark, Record};
+use super::{Done, Durability, GroupId, JournalConfig, JournalError, LogPosition, Record};
 
 /// Small segments, so that a short run rolls, reclaims and recycles; no cache, so that reads reach the disk.
 fn small() -> JournalConfig {

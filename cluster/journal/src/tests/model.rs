@@ -12,7 +12,7 @@ use super::*;
 pub(super) enum Step {
     Append(Vec<Record>),
     Truncate { from: u64 },
-    Purge(Mark),
+    Purge(LogPosition),
     Reset,
     Vote(Bytes),
 }
@@ -20,11 +20,11 @@ pub(super) enum Step {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Log {
     pub(super) entries: Vec<Record>,
-    pub(super) purged: Option<Mark>,
+    pub(super) purged: Option<LogPosition>,
     pub(super) vote: Option<Bytes>,
 }
 
-/// All groups that have entries, a purge mark or a vote.
+/// All groups that have entries, a purge boundary or a vote.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct World(pub(super) BTreeMap<u32, Log>);
 
@@ -33,7 +33,7 @@ impl Step {
         match self.clone() {
             Self::Append(records) => Op::append(records, Durability::Synced),
             Self::Truncate { from } => Op::Truncate { from },
-            Self::Purge(mark) => Op::Purge(mark),
+            Self::Purge(boundary) => Op::Purge(boundary),
             Self::Reset => Op::Reset,
             Self::Vote(vote) => Op::Vote(vote),
         }
@@ -69,7 +69,7 @@ impl Log {
     pub(super) fn next(&self) -> u64 {
         match (self.entries.last(), self.purged) {
             (Some(last), _) => last.index + 1,
-            (None, Some(mark)) => mark.index + 1,
+            (None, Some(boundary)) => boundary.index + 1,
             (None, None) => 0,
         }
     }
@@ -99,10 +99,10 @@ impl World {
         match step {
             Step::Append(records) => log.entries.extend_from_slice(records),
             Step::Truncate { from } => log.entries.retain(|entry| entry.index < *from),
-            Step::Purge(mark) => {
-                log.entries.retain(|entry| entry.index > mark.index);
-                if log.purged.is_none_or(|known| known.index < mark.index) {
-                    log.purged = Some(*mark);
+            Step::Purge(boundary) => {
+                log.entries.retain(|entry| entry.index > boundary.index);
+                if log.purged.is_none_or(|known| known.index < boundary.index) {
+                    log.purged = Some(*boundary);
                 }
             }
             Step::Reset => (log.entries, log.purged) = (Vec::new(), None),
@@ -128,7 +128,7 @@ impl World {
             2 | 3 if next > 0 => {
                 let index =
                     (first + dice.below(next - first + 1)).saturating_sub(1) + dice.below(8) / 7;
-                Step::Purge(Mark {
+                Step::Purge(LogPosition {
                     index,
                     term: dice.below(9),
                 })

@@ -13,7 +13,7 @@ use super::steps::committed;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
-const NO_ROOM: &str = "the cluster has no room for more bans: remove some of its own with `flotte ctl bans remove`, then try again";
+const NO_HEADROOM: &str = "the cluster has no room for more bans: remove some of its own with `flotte ctl bans remove`, then try again";
 
 /// The records of the bans that are in force.
 pub fn records(node: &Node) -> Vec<Record> {
@@ -23,7 +23,7 @@ pub fn records(node: &Node) -> Vec<Record> {
 }
 
 /// Checks that the bans of a backup fit beside those of the cluster. Alone, they always fit.
-pub(super) async fn check_room(node: &Node, mut reader: Reader<'_>) -> Result<(), Error> {
+pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<(), Error> {
     if node.meta.read().bans().is_empty() {
         return Ok(());
     }
@@ -34,12 +34,17 @@ pub(super) async fn check_room(node: &Node, mut reader: Reader<'_>) -> Result<()
         }
     }
     bans.retain(|ban| is_needed(node, ban));
-    let fit = node.meta.read().bans().has_room_for(bans.iter());
-    fit.then_some(()).ok_or_else(|| Error::Ban(NO_ROOM.into()))
+    let fit = node.meta.read().bans().has_space_for(bans.iter());
+    fit.then_some(())
+        .ok_or_else(|| Error::Ban(NO_HEADROOM.into()))
 }
 
 /// Adds a ban, unless it has ended, or the cluster bans its target for as long.
-pub async fn restore(node: &Node, life: &Incarnation, record: BanRecord) -> Result<(), Error> {
+pub async fn restore(
+    node: &Node,
+    incarnation: &Incarnation,
+    record: BanRecord,
+) -> Result<(), Error> {
     let (ban, now_ms) = (
         Ban::from_wire(record.clone()).map_err(Error::Ban)?,
         node.meta.time().now_ms(),
@@ -57,12 +62,15 @@ pub async fn restore(node: &Node, life: &Incarnation, record: BanRecord) -> Resu
     } else if let Some(until_ms) = ban.until_ms {
         add.duration_s = u32::try_from((until_ms - now_ms).div_ceil(1_000)).unwrap_or(u32::MAX);
     }
-    let (_, reply) =
-        committed::<BanReply>(GroupId::META, life.proposers.meta(Command::AddBan(add))).await?;
+    let (_, reply) = committed::<BanReply>(
+        GroupId::META,
+        incarnation.proposers.meta(Command::AddBan(add)),
+    )
+    .await?;
     reply
         .ban
         .map(drop)
-        .ok_or_else(|| Error::Ban(NO_ROOM.into()))
+        .ok_or_else(|| Error::Ban(NO_HEADROOM.into()))
 }
 
 fn is_needed(node: &Node, ban: &Ban) -> bool {

@@ -44,9 +44,9 @@ pub struct Restorer {
 }
 
 impl Restorer {
-    pub(crate) async fn new(node: Arc<Node>, life: Arc<Incarnation>) -> Result<Self, Error> {
+    pub(crate) async fn new(node: Arc<Node>, incarnation: Arc<Incarnation>) -> Result<Self, Error> {
         let mut attempt = Attempt {
-            life,
+            incarnation,
             number: 0,
             backup: 0,
         };
@@ -108,7 +108,7 @@ impl Restorer {
             self.attempt.backup = backup;
             let (file, mut left_out) = (Arc::new(file), None);
             if self.survey.meta.stage() != Stage::Sealed {
-                bans::check_room(&self.node, Reader::new(&file, &AtomicU64::new(0))).await?;
+                bans::check_budget(&self.node, Reader::new(&file, &AtomicU64::new(0))).await?;
                 let epochs = self.begin().await?;
                 // No pattern is declared during a restore, so this replica now learns all of them.
                 let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
@@ -134,7 +134,7 @@ impl Restorer {
 
     fn lanes(&self) -> RestoredLanes {
         RestoredLanes::new(
-            self.attempt.life.session_groups,
+            self.attempt.incarnation.session_groups,
             self.node.meta.read().feature_level(),
         )
     }
@@ -159,12 +159,12 @@ impl Restorer {
 
     /// Seals the session groups, sets the routes to them, and waits until all nodes have these routes.
     async fn route(&self, mut reader: Reader<'_>, limits: QueueLimits) -> Result<(), Error> {
-        let life = &self.attempt.life;
+        let incarnation = &self.attempt.incarnation;
         let sealed = self.attempt.step_all(RestoreStep::Seal).await?;
         let mut pending: Vec<BoxFuture<'_, Result<(u64, ()), Error>>> = Vec::new();
         let devices = Arc::clone(self.node.meta.read().device_patterns().active());
         while let Some(record) = reader.next().await? {
-            let (group, filters) = routed(life, &record, limits);
+            let (group, filters) = routed(incarnation, &record, limits);
             let (version, reply) = sealed[group.0 as usize - 1];
             // A group that an earlier attempt has opened has its routes, and its clients may have changed them.
             if reply.state.unwrap_or_default().stage() == Stage::Idle {
@@ -184,7 +184,9 @@ impl Restorer {
             let filters = filters.filter(|filter| !devices.leads_to(filter, group));
             for filter in filters.flat_map(parse_filter) {
                 if group_route(self.node.meta.read().routes(), &filter, group, wants).is_none() {
-                    let reply = life.proposers.meta(set_group_route(&filter, group, wants));
+                    let reply = incarnation
+                        .proposers
+                        .meta(set_group_route(&filter, group, wants));
                     pending.push(Box::pin(committed(GroupId::META, reply)));
                 }
                 if pending.len() >= WINDOW / 2 {
@@ -195,7 +197,7 @@ impl Restorer {
         try_join_all(pending).await?;
         let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
         self.node.meta_applied(index).await;
-        let passed = life.barrier.wait(index).await;
+        let passed = incarnation.barrier.wait(index).await;
         passed.map_err(|_| Error::NotServing)
     }
 
@@ -209,7 +211,7 @@ impl Restorer {
         let ask = session_command::Command::AskLane(AskLane {
             share: share.clone(),
         });
-        let reply = self.attempt.life.proposers.session(home, ask);
+        let reply = self.attempt.incarnation.proposers.session(home, ask);
         let (_, order) = committed::<SetLane>(home, reply).await?;
         let lane = order.share.and_then(|head| head.lane);
         Ok(lane.map_or(0, |lane| lane.count))
@@ -217,15 +219,19 @@ impl Restorer {
 }
 
 /// The session group of a record, and the filters that need a route to it.
-fn routed(life: &Incarnation, record: &Record, limits: QueueLimits) -> (GroupId, Vec<Bytes>) {
+fn routed(
+    incarnation: &Incarnation,
+    record: &Record,
+    limits: QueueLimits,
+) -> (GroupId, Vec<Bytes>) {
     match record {
-        Record::Share(one) => (life.group_of(&one.share), vec![one.share.clone()]),
+        Record::Share(one) => (incarnation.group_of(&one.share), vec![one.share.clone()]),
         Record::Session(session) => {
             let all = session.subscriptions.iter();
             let queued = all.filter(|one| limits.qos0 || one.options & 3 > 0);
             let own = queued.filter(|one| !one.filter.starts_with(b"$share/"));
             let filters = own.map(|one| one.filter.clone()).collect();
-            (life.group_of(&session.client), filters)
+            (incarnation.group_of(&session.client), filters)
         }
         _ => (GroupId(1), Vec::new()),
     }
@@ -269,7 +275,7 @@ impl Loader<'_> {
                 return Err(Error::DiskFull);
             }
             if let Record::Ban(ban) = record {
-                bans.push(bans::restore(self.node, &self.attempt.life, ban));
+                bans.push(bans::restore(self.node, &self.attempt.incarnation, ban));
                 if bans.len() >= WINDOW / 2 {
                     try_join_all(bans.drain(..)).await?;
                 }
@@ -308,7 +314,7 @@ impl Loader<'_> {
         &mut self,
         record: Record,
     ) -> (Vec<(GroupId, Command)>, Option<BackupMessage>, Kind) {
-        let life = &self.attempt.life;
+        let incarnation = &self.attempt.incarnation;
         match record {
             Record::Retained(one) => {
                 let meta = self.node.meta.read();
@@ -323,12 +329,13 @@ impl Loader<'_> {
                 if self.node.meta.read().feature_level() < FeatureLevel::SN_SESSIONS {
                     one.topic_ids.clear();
                 }
-                let command = (life.group_of(&one.client), Command::Session(one));
+                let command = (incarnation.group_of(&one.client), Command::Session(one));
                 (vec![command], None, |items| &mut items.sessions)
             }
             Record::Share(mut one) => {
                 for member in &mut one.members {
-                    member.epoch = self.epochs[life.group_of(&member.client).0 as usize - 1] + 1;
+                    member.epoch =
+                        self.epochs[incarnation.group_of(&member.client).0 as usize - 1] + 1;
                 }
                 let records = self.lanes.spread(&one).into_iter();
                 let commands = records.map(|(group, one)| (group, Command::Share(one)));
@@ -361,13 +368,13 @@ impl Loader<'_> {
         groups: Vec<GroupId>,
         reader: &mut Reader<'_>,
     ) -> Result<u64, Error> {
-        let life = &self.attempt.life;
+        let incarnation = &self.attempt.incarnation;
         let transfers = match groups.contains(&GroupId::META) {
-            true => &life.retaining,
-            false => &life.enqueuing.parting,
+            true => &incarnation.retaining,
+            false => &incarnation.enqueuing.parting,
         };
         let (number, _turn) = transfers.turn(|| {}).await;
-        let mut large = Large::new(&life.proposers, groups, number, message);
+        let mut large = Large::new(&incarnation.proposers, groups, number, message);
         // The decoder guarantees that the parts follow.
         while !large.is_complete()
             && let Some(Record::Part(part)) = reader.next().await?

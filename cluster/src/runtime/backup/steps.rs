@@ -23,7 +23,7 @@ const COMMITTED_WITHIN: Duration = Duration::from_secs(60);
 /// One attempt of a restore.
 #[derive(Clone)]
 pub struct Attempt {
-    pub life: Arc<Incarnation>,
+    pub incarnation: Arc<Incarnation>,
     pub number: u64,
     /// The id of the backup, or 0 if the attempt undoes a restore.
     pub backup: u64,
@@ -73,7 +73,7 @@ impl Attempt {
         };
         // The meta group decides between attempts, so it is asked first.
         begin(GroupId::META).await?.ok_or(Error::Superseded)?;
-        let epochs = try_join_all(self.life.groups().map(begin)).await?;
+        let epochs = try_join_all(self.incarnation.groups().map(begin)).await?;
         Ok(epochs.into_iter().collect())
     }
 
@@ -86,7 +86,11 @@ impl Attempt {
 
     /// Proposes a step to all session groups. Returns the replies in the order of the groups.
     pub async fn step_all(&self, step: RestoreStep) -> Result<Vec<Reply>, Error> {
-        let replies = join_all(self.life.groups().map(|group| self.step(group, step)));
+        let replies = join_all(
+            self.incarnation
+                .groups()
+                .map(|group| self.step(group, step)),
+        );
         replies.await.into_iter().collect()
     }
 
@@ -102,7 +106,7 @@ impl Attempt {
     /// Proposes a command of this attempt, in call order.
     pub fn propose(&self, group: GroupId, mut restore: Restore) -> Proposed {
         restore.attempt = self.number;
-        let proposers = &self.life.proposers;
+        let proposers = &self.incarnation.proposers;
         let reply = match group {
             GroupId::META => proposers.meta(meta_command::Command::Restore(restore)),
             _ => proposers.session(group, session_command::Command::Restore(restore)),

@@ -42,7 +42,7 @@ const PIECES: usize = 2;
 /// Copies the cluster's data. Returns the pieces of the file; an error is the last item. Dropping the receiver ends the backup.
 pub async fn write_backup(
     node: &Arc<Node>,
-    life: &Arc<Incarnation>,
+    incarnation: &Arc<Incarnation>,
 ) -> Result<mpsc::Receiver<Result<Bytes, Error>>, Error> {
     let head = BackupHead {
         id: rand::random::<u64>().max(1),
@@ -53,7 +53,7 @@ pub async fn write_backup(
     let id = format!("{:016x}", head.id);
     let writer = Writer {
         node: Arc::clone(node),
-        life: Arc::clone(life),
+        incarnation: Arc::clone(incarnation),
         head,
         sources: Mutex::default(),
     };
@@ -89,7 +89,7 @@ pub async fn write_backup(
 
 struct Writer {
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     head: BackupHead,
     /// The node whose replica is read, for each group that is not written yet.
     sources: Mutex<BTreeMap<GroupId, NodeId>>,
@@ -107,13 +107,13 @@ impl Writer {
         tokio::select! {
             result = work => result,
             never = keep => never,
-            () = self.life.tasks.end.cancelled() => Err(Error::NotServing),
+            () = self.incarnation.tasks.end.cancelled() => Err(Error::NotServing),
         }
     }
 
     /// Runs the three rounds. Returns the bans and the retained messages.
     async fn capture(&self) -> Result<(Vec<Record>, Vec<Retained>), Error> {
-        let groups = || self.life.groups();
+        let groups = || self.incarnation.groups();
         self.check_no_restore().await?;
         try_join_all(groups().map(|group| self.watch(group))).await?;
         let sessions = groups().map(|group| self.ask(group, Step::Sessions, Vec::new()));
@@ -141,7 +141,7 @@ impl Writer {
 
     /// Also brings the local replica of the meta group up to date.
     async fn check_no_restore(&self) -> Result<(), Error> {
-        let index = self.life.reads.read_index();
+        let index = self.incarnation.reads.read_index();
         let index = tokio::time::timeout(self.node.config.barrier_max(), index).await;
         let index = index.ok().and_then(Result::ok).ok_or(Error::NotServing)?;
         self.node.meta_applied(index).await;
@@ -206,7 +206,7 @@ impl Writer {
                 records => send(&records).await?,
             }
         }
-        for group in self.life.groups() {
+        for group in self.incarnation.groups() {
             loop {
                 match self.ask(group, Step::Page, Vec::new()).await?.records {
                     records if records.is_empty() => break,
@@ -260,7 +260,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.life.tasks.spawn(self.notify_all(Step::End));
+        self.incarnation.tasks.spawn(self.notify_all(Step::End));
     }
 }
 

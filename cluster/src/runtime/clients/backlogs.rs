@@ -32,7 +32,7 @@ struct Asked {
 }
 
 /// Applies the node's rules to the queues of all groups: after its start, and after each change.
-pub async fn spread_rules(node: Arc<Node>, life: Arc<Incarnation>) {
+pub async fn spread_rules(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let (mut rules, mut membership) = (node.backlogs.watch_rules(), node.meta.membership());
     while node.meta.read().feature_level() < FeatureLevel::EXACT_QUEUES {
         if membership.changed().await.is_err() {
@@ -44,9 +44,9 @@ pub async fn spread_rules(node: Arc<Node>, life: Arc<Incarnation>) {
         let spread = async {
             if *node.backlogs.spread.borrow() < version {
                 let command = Command::ApplyQueueRules(ApplyQueueRules { rules: wanted });
-                let replies = life
+                let replies = incarnation
                     .groups()
-                    .map(|id| life.proposers.session(id, command.clone()));
+                    .map(|id| incarnation.proposers.session(id, command.clone()));
                 if join_all(replies).await.iter().all(Result::is_ok) {
                     node.backlogs.spread.send_replace(version);
                 }
@@ -62,14 +62,14 @@ pub async fn spread_rules(node: Arc<Node>, life: Arc<Incarnation>) {
 }
 
 /// Makes the largest queues drop messages while the node's backlogs exceed their limit.
-pub async fn keep_room(node: Arc<Node>, life: Arc<Incarnation>) {
+pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let mut look = tick::interval(LOOK_EVERY);
     let mut asked: BTreeMap<GroupId, Asked> = BTreeMap::new();
     let mut accepted = (0, Instant::now());
     node.backlogs.unsettle();
     loop {
         look.tick().await;
-        let caught_up = life.caught_up.borrow().clone();
+        let caught_up = incarnation.caught_up.borrow().clone();
         let held = node.measure_backlogs(&caught_up);
         let (limits, level) = (node.backlogs.limits(), node.meta.read().feature_level());
         let is_exceeded = limits.is_exceeded(held);
@@ -110,7 +110,7 @@ pub async fn keep_room(node: Arc<Node>, life: Arc<Incarnation>) {
                     .filter(|bytes| bytes / 2 < largest.yielding.max(largest.keeping)),
                 ..wanted
             };
-            ask(&life, &mut asked, group, what);
+            ask(&incarnation, &mut asked, group, what);
         }
     }
 }
@@ -146,7 +146,12 @@ fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, Queue
 }
 
 /// Proposes `what` unless the group knows it, or has not answered the previous command.
-fn ask(life: &Incarnation, asked: &mut BTreeMap<GroupId, Asked>, group: GroupId, what: GiveWay) {
+fn ask(
+    incarnation: &Incarnation,
+    asked: &mut BTreeMap<GroupId, Asked>,
+    group: GroupId,
+    what: GiveWay,
+) {
     let is_nothing = what.trim_bytes.is_none() && what.stop_bytes.is_none();
     if let Some(last) = asked.get_mut(&group) {
         last.reply.take_if(|reply| reply.now_or_never().is_some());
@@ -157,7 +162,7 @@ fn ask(life: &Incarnation, asked: &mut BTreeMap<GroupId, Asked>, group: GroupId,
     } else if is_nothing {
         return;
     }
-    let reply = Some(life.proposers.session(group, Command::GiveWay(what)));
+    let reply = Some(incarnation.proposers.session(group, Command::GiveWay(what)));
     if is_nothing {
         asked.remove(&group);
     } else {

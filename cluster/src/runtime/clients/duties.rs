@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_steps::clients::remote::{AGAIN, NEWS_EVERY};
+use flotte_cluster_steps::clients::remote::{AGAIN, UPDATES_EVERY};
 use futures::FutureExt;
 use futures::future::join;
 
-use super::backlogs::{keep_room, spread_rules};
+use super::backlogs::{enforce_budget, spread_rules};
 use super::session_leader::GroupLeader;
 use crate::runtime::devices;
 use crate::runtime::incarnation::Incarnation;
@@ -18,24 +18,30 @@ use crate::runtime::node::Node;
 /// Notifies local connections of new messages, and runs the leader duties of the local replicas.
 pub struct ClientDuties {
     pub node: Arc<Node>,
-    pub life: Arc<Incarnation>,
+    pub incarnation: Arc<Incarnation>,
 }
 
 impl ClientDuties {
     /// Starts the tasks. They end with the incarnation.
     pub fn start(self) {
-        let (tasks, this) = (self.life.tasks.clone(), Arc::new(self));
-        for group in (1..=this.life.session_groups).map(GroupId) {
+        let (tasks, this) = (self.incarnation.tasks.clone(), Arc::new(self));
+        for group in (1..=this.incarnation.session_groups).map(GroupId) {
             let this = Arc::clone(&this);
-            tasks.spawn(
-                async move { join(this.notify_watchers(group), this.poll_news(group)).await },
-            );
+            tasks.spawn(async move {
+                join(this.notify_watchers(group), this.poll_updates(group)).await
+            });
         }
-        tasks.spawn(spread_rules(Arc::clone(&this.node), Arc::clone(&this.life)));
-        tasks.spawn(keep_room(Arc::clone(&this.node), Arc::clone(&this.life)));
+        tasks.spawn(spread_rules(
+            Arc::clone(&this.node),
+            Arc::clone(&this.incarnation),
+        ));
+        tasks.spawn(enforce_budget(
+            Arc::clone(&this.node),
+            Arc::clone(&this.incarnation),
+        ));
         tasks.spawn(devices::maintain(
             Arc::clone(&this.node),
-            Arc::clone(&this.life),
+            Arc::clone(&this.incarnation),
         ));
         tasks.spawn(async move { this.lead_groups().await });
     }
@@ -50,7 +56,7 @@ impl ClientDuties {
             for group in newcomers(&mut running, tokens.collect()) {
                 let leader = GroupLeader {
                     node: Arc::clone(&self.node),
-                    life: Arc::clone(&self.life),
+                    incarnation: Arc::clone(&self.incarnation),
                     group,
                     replica: held[&group].clone(),
                 };
@@ -60,7 +66,7 @@ impl ClientDuties {
                     leader.run_shares().boxed(),
                 ] {
                     let duty = stop.clone().run_until_cancelled_owned(duty);
-                    self.life.tasks.spawn(duty);
+                    self.incarnation.tasks.spawn(duty);
                 }
             }
         }
@@ -71,20 +77,20 @@ impl ClientDuties {
         loop {
             watchers.wait().await;
             let notified = watchers.take();
-            notified.iter().for_each(|watcher| watcher.news());
+            notified.iter().for_each(|watcher| watcher.wake());
             self.node.local.flush();
         }
     }
 
-    /// Polls other nodes for news of a group while no local replica has caught up.
-    async fn poll_news(&self, group: GroupId) {
+    /// Polls other nodes for updates of a group while no local replica has caught up.
+    async fn poll_updates(&self, group: GroupId) {
         let reads = self.node.remote.of(group);
-        let mut caught_up = self.life.caught_up.subscribe();
+        let mut caught_up = self.incarnation.caught_up.subscribe();
         let mut was_near = false;
         loop {
             let is_near = caught_up.borrow_and_update().contains(&group);
             if is_near && !was_near {
-                // A connection may have got remote news and read the local replica before it had those messages.
+                // A connection may have got remote updates and read the local replica before it had those messages.
                 reads.watchers.note_all();
             }
             was_near = is_near;
@@ -93,7 +99,7 @@ impl ClientDuties {
             let answered = async {
                 match is_idle {
                     true => std::future::pending().await,
-                    false => self.node.remote.poll_news(group).await,
+                    false => self.node.remote.poll_updates(group).await,
                 }
             };
             let answer = tokio::select! {
@@ -102,15 +108,15 @@ impl ClientDuties {
                     Ok(()) => continue,
                     Err(_) => return,
                 },
-                () = tokio::time::sleep(NEWS_EVERY), if is_idle && !is_near => continue,
+                () = tokio::time::sleep(UPDATES_EVERY), if is_idle && !is_near => continue,
             };
             match answer {
                 None => tokio::time::sleep(AGAIN).await,
-                Some(news) => {
-                    if news.all {
+                Some(updates) => {
+                    if updates.all {
                         reads.watchers.note_all();
                     }
-                    let clients = news.clients.iter().map(|client| (&**client).into());
+                    let clients = updates.clients.iter().map(|client| (&**client).into());
                     reads.watchers.note(clients.collect());
                 }
             }

@@ -25,7 +25,7 @@ impl GroupLeader {
             )
         };
         for withdrawal in stale {
-            drop(self.life.proposers.meta(withdrawal));
+            drop(self.incarnation.proposers.meta(withdrawal));
         }
         doubtful
     }
@@ -34,7 +34,7 @@ impl GroupLeader {
     pub(super) fn follow_home(&self, share: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(async move {
             let (home, ask) = (
-                self.life.group_of(&share),
+                self.incarnation.group_of(&share),
                 AskLane {
                     share: share.clone(),
                 },
@@ -68,7 +68,7 @@ impl GroupLeader {
                 .iter()
                 .all(|reply| reply.is_some_and(|reply| reply.exists))
             {
-                let _ = self.life.proposers.meta(route).await;
+                let _ = self.incarnation.proposers.meta(route).await;
             }
             share
         })
@@ -76,7 +76,12 @@ impl GroupLeader {
 
     /// Returns `None` if this incarnation has ended.
     async fn commit<R: Message + Default>(&self, group: GroupId, command: Command) -> Option<R> {
-        let (_, reply) = self.life.proposers.session(group, command).await.ok()?;
+        let (_, reply) = self
+            .incarnation
+            .proposers
+            .session(group, command)
+            .await
+            .ok()?;
         R::decode(reply).ok()
     }
 }

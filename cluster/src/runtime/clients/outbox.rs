@@ -22,16 +22,16 @@ use crate::runtime::incarnation::kicks::Kicked;
 /// Publishes the messages, even if the new connection closes. Resolves once they are routed.
 pub fn publish_returned(
     local: Arc<dyn Local>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     client: Bytes,
     epoch: u64,
     page: ReturnedMessages,
     mut kicked: Option<Kicked>,
 ) -> oneshot::Receiver<Result<(), Refused>> {
-    let (group, (routed, all_routed)) = (life.group_of(&client), oneshot::channel());
+    let (group, (routed, all_routed)) = (incarnation.group_of(&client), oneshot::channel());
     let mut core = OutboxFirst::new(group, client, epoch, Instant::now());
     let mut order = core.handle_page(page, Instant::now());
-    life.tasks.clone().spawn(async move {
+    incarnation.tasks.clone().spawn(async move {
         let result = loop {
             order = match order {
                 Order::AwaitKick(limit) => {
@@ -41,7 +41,9 @@ pub fn publish_returned(
                 }
                 Order::Ask(delay, take) => {
                     sleep(delay).await;
-                    let reply = life.proposers.session(group, Command::TakeOutbox(take));
+                    let reply = incarnation
+                        .proposers
+                        .session(group, Command::TakeOutbox(take));
                     match reply
                         .await
                         .map(|(_, reply)| ReturnedMessages::decode(reply))
@@ -55,8 +57,9 @@ pub fn publish_returned(
                     let wanted = Box::new(move || began.elapsed() < limit);
                     if let Some(one) = local.publish_outbox(*message, key, wanted).await {
                         // A message that has left the outbox is not repeated, even if a later one fails.
-                        let finished = finish_message(Arc::clone(&life), group, key.key, one);
-                        life.tasks.spawn(finished);
+                        let finished =
+                            finish_message(Arc::clone(&incarnation), group, key.key, one);
+                        incarnation.tasks.spawn(finished);
                         core.handle_routed(Instant::now())
                     } else {
                         core.handle_failed()
@@ -73,14 +76,14 @@ pub fn publish_returned(
 
 /// Commits that a message is enqueued, once it is. Without this commit it is published again, and nodes drop it as a duplicate.
 pub async fn finish_message(
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     group: GroupId,
     key: u64,
     enqueued: AllEnqueued,
 ) {
     if enqueued.is_done.await {
         let done = Command::OutboxDone(OutboxDone { key });
-        let _ = life.proposers.session(group, done).await;
+        let _ = incarnation.proposers.session(group, done).await;
     }
     drop(enqueued.attempt);
 }

@@ -9,7 +9,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{Usage, Users};
 use flotte_cluster_state::meta::ReplicaSet;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{Limits, Member, SetClientsRoom, UsageAnswer};
+use flotte_proto::{Limits, Member, SetClientsBudget, UsageAnswer};
 
 use super::retained::report;
 use crate::config::StorageLimits;
@@ -22,7 +22,7 @@ const NEAR: Usage = Usage {
     bytes: 32 << 20,
 };
 
-/// Up to this size, wills may fill the room of the largest member. Version 0.3.0 allowed that, so a cluster may hold as much.
+/// Up to this size, wills may fill the budget of the largest member. Version 0.3.0 allowed that, so a cluster may hold as much.
 const KEPT_BYTES_MAX: u64 = 512 << 20;
 
 /// Reserves quota for an Open or a changed will in flight, until it is dropped.
@@ -34,12 +34,12 @@ pub struct Opening {
 
 impl Opening {
     pub fn begin(
-        life: &Incarnation,
+        incarnation: &Incarnation,
         group: GroupId,
         user: Option<&str>,
         usage: Usage,
     ) -> Option<Self> {
-        let users = Arc::clone(life.opening.get(&group)?);
+        let users = Arc::clone(incarnation.opening.get(&group)?);
         let user = users.add(user.map(Into::into), usage);
         Some(Opening { users, user, usage })
     }
@@ -57,7 +57,7 @@ pub type FarUsage = BTreeMap<GroupId, UsageAnswer>;
 /// The quota of a group, for all clients and for one user. The group accounts for its own usage.
 pub fn limits_of(
     node: &Node,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     group: GroupId,
     user: Option<&str>,
     far: &FarUsage,
@@ -68,9 +68,9 @@ pub fn limits_of(
         (all, of_user) = (all.without(by_all), of_user.without(by_user));
     };
     let used = |users: &Users| (users.all(), users.of(user));
-    for other in life.groups().filter(|other| *other != group) {
+    for other in incarnation.groups().filter(|other| *other != group) {
         // Count the Opens in flight first. An Open that ends meanwhile then counts twice instead of not at all.
-        if let Some(opening) = life.opening.get(&other) {
+        if let Some(opening) = incarnation.opening.get(&other) {
             take(used(opening));
         }
         if let Some(answer) = far.get(&other) {
@@ -82,7 +82,7 @@ pub fn limits_of(
                     .on_top_of(answer, user),
             );
         } else {
-            take(known(node, life, other, user));
+            take(known(node, incarnation, other, user));
         }
     }
     Limits {
@@ -92,17 +92,18 @@ pub fn limits_of(
 }
 
 /// The session groups without a local replica that has caught up, except `own`.
-pub fn far_groups(life: &Incarnation, own: GroupId) -> Vec<GroupId> {
-    life.groups()
-        .filter(|group| *group != own && !life.has_caught_up(*group))
+pub fn far_groups(incarnation: &Incarnation, own: GroupId) -> Vec<GroupId> {
+    incarnation
+        .groups()
+        .filter(|group| *group != own && !incarnation.has_caught_up(*group))
         .collect()
 }
 
 /// Tells whether an Open needs exact figures. No user stores more than all clients together.
-pub fn is_near_a_limit(node: &Node, life: &Incarnation) -> bool {
+pub fn is_near_a_limit(node: &Node, incarnation: &Incarnation) -> bool {
     let mut used = NEAR;
-    for group in life.groups() {
-        used += known(node, life, group, None).0;
+    for group in incarnation.groups() {
+        used += known(node, incarnation, group, None).0;
     }
     let is_reached = |limit: Usage| used.sessions >= limit.sessions || used.bytes >= limit.bytes;
     let limits = of_cluster(node);
@@ -115,22 +116,22 @@ pub fn of_cluster(node: &Node) -> StorageLimits {
     of_members(node.config.storage, meta.members(), meta.placement())
 }
 
-/// Tells the cluster this node's room, if its Up came before the feature level that stores the room.
-pub async fn report_clients_room(node: &Node) {
-    let room = Some(node.config.storage.room());
-    let is_news = {
+/// Tells the cluster this node's budget, if its Up came before the feature level that stores the budget.
+pub async fn report_clients_budget(node: &Node) {
+    let budget = Some(node.config.storage.budget());
+    let is_new = {
         let meta = node.meta.read();
         let member = meta.members().get(&node.id);
         meta.feature_level() >= FeatureLevel::SHARED_QUOTAS
-            && member.is_some_and(|member| member.clients_room != room)
+            && member.is_some_and(|member| member.clients_budget != budget)
     };
-    if is_news {
-        report(node, Command::SetClientsRoom(SetClientsRoom { room })).await;
+    if is_new {
+        report(node, Command::SetClientsBudget(SetClientsBudget { budget })).await;
     }
 }
 
 /// The member that fills up first decides. The number of members does not tell its share: zones may differ in size, and a member
-/// that is Down may have lost its replicas. A member that has not reported its room counts like this node.
+/// that is Down may have lost its replicas. A member that has not reported its budget counts like this node.
 fn of_members(
     storage: StorageLimits,
     members: &BTreeMap<NodeId, Member>,
@@ -139,9 +140,9 @@ fn of_members(
     let (mut limits, mut kept_bytes) = (storage, 0);
     for (id, member) in members {
         let of_member = member
-            .clients_room
-            .map_or(storage, |room| storage.with_room(room));
-        kept_bytes = kept_bytes.max(of_member.node_room.bytes.min(KEPT_BYTES_MAX));
+            .clients_budget
+            .map_or(storage, |budget| storage.with_budget(budget));
+        kept_bytes = kept_bytes.max(of_member.node_budget.bytes.min(KEPT_BYTES_MAX));
         let held = placement
             .values()
             .filter(|set| set.members.contains(id))
@@ -165,11 +166,16 @@ fn of_members(
 }
 
 /// What all clients and the user store in a group, as far as this node knows without asking.
-fn known(node: &Node, life: &Incarnation, group: GroupId, user: Option<&str>) -> (Usage, Usage) {
+fn known(
+    node: &Node,
+    incarnation: &Incarnation,
+    group: GroupId,
+    user: Option<&str>,
+) -> (Usage, Usage) {
     let users = node.machine_of(group).map(|machine| machine.users());
     let local = users.map(|users| (users.all(), users.of(user)));
     let (all, of_user) = local.unwrap_or_default();
-    if life.has_caught_up(group) {
+    if incarnation.has_caught_up(group) {
         return (all, of_user);
     }
     let reported = node.remote.of(group).known.lock().usage;
@@ -186,15 +192,15 @@ mod tests {
         StorageLimits {
             all: Usage::MAX,
             user: Usage::MAX,
-            node_room: Usage { sessions, bytes },
-            node_room_of_user: Usage::MAX,
+            node_budget: Usage { sessions, bytes },
+            node_budget_of_user: Usage::MAX,
         }
     }
 
     /// The limit for all clients at each node. Node ids start at 1.
     fn limits(nodes: &[StorageLimits], groups: [[u64; 3]; 2]) -> Vec<Usage> {
         let members = nodes.iter().map(|storage| Member {
-            clients_room: Some(storage.room()),
+            clients_budget: Some(storage.budget()),
             ..Member::default()
         });
         let members: BTreeMap<_, _> = (1..).map(NodeId).zip(members).collect();
@@ -209,10 +215,10 @@ mod tests {
 
     #[test]
     fn the_node_with_the_most_replicas_bounds_the_sessions() {
-        let room = |groups| limits(&[storage(100, 0); 6], groups)[0].sessions;
-        assert_eq!(room([[1, 2, 3], [4, 5, 6]]), 200);
+        let budget = |groups| limits(&[storage(100, 0); 6], groups)[0].sessions;
+        assert_eq!(budget([[1, 2, 3], [4, 5, 6]]), 200);
         assert_eq!(
-            room([[1, 2, 3], [4, 5, 3]]),
+            budget([[1, 2, 3], [4, 5, 3]]),
             100,
             "node 3 is alone in its zone"
         );
@@ -220,8 +226,8 @@ mod tests {
 
     #[test]
     fn unequal_nodes_have_the_limits_of_the_one_that_fills_up_first() {
-        let nodes = [900, 800, 700, 100].map(|room| storage(room, room * 10 * MIB));
-        let expected = |sessions| [storage(sessions, sessions * 10 * MIB).node_room; 4];
+        let nodes = [900, 800, 700, 100].map(|budget| storage(budget, budget * 10 * MIB));
+        let expected = |sessions| [storage(sessions, sessions * 10 * MIB).node_budget; 4];
         assert_eq!(limits(&nodes, [[1, 2, 3], [1, 2, 4]]), expected(200));
         assert_eq!(
             limits(&nodes, [[1, 2, 3]; 2]),

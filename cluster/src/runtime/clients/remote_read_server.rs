@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::PageSize;
-use flotte_cluster_steps::clients::remote::{APPLIED_WITHIN, NEWS_EVERY, encode_copy};
+use flotte_cluster_steps::clients::remote::{APPLIED_WITHIN, UPDATES_EVERY, encode_copy};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
@@ -43,16 +43,20 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
         return Body::Error(format!("the replica of {group} here is behind"));
     }
     let response = match request.ask {
-        Some(Ask::News(asked)) => {
-            let news = replica.machine.remote_polls().news(from, asked.begins);
-            let news = tokio::time::timeout(NEWS_EVERY, news);
-            let Some(news) = replica.stop.run_until_cancelled(news).await else {
+        Some(Ask::Updates(asked)) => {
+            let updates = replica.machine.remote_polls().updates(from, asked.begins);
+            let updates = tokio::time::timeout(UPDATES_EVERY, updates);
+            let Some(updates) = replica.stop.run_until_cancelled(updates).await else {
                 return Body::Error(format!("the replica of {group} here has stopped"));
             };
-            let news = news.unwrap_or_default();
+            let updates = updates.unwrap_or_default();
             SessionsResponse {
-                clients: news.clients.iter().map(|id| id.to_vec().into()).collect(),
-                all: news.all,
+                clients: updates
+                    .clients
+                    .iter()
+                    .map(|id| id.to_vec().into())
+                    .collect(),
+                all: updates.all,
                 ..SessionsResponse::default()
             }
         }
@@ -128,7 +132,7 @@ fn read(replica: &Replica, ask: Option<Ask>) -> io::Result<SessionsResponse> {
                 ..SessionsResponse::default()
             }
         }
-        Some(Ask::News(_) | Ask::Size(_) | Ask::Many(_) | Ask::Retained(_)) | None => {
+        Some(Ask::Updates(_) | Ask::Size(_) | Ask::Many(_) | Ask::Retained(_)) | None => {
             return Err(io::Error::other("unknown kind of query"));
         }
     })

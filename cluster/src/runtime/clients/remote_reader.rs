@@ -1,5 +1,5 @@
 //! How local clients read their durable sessions. A local replica signals new messages and is read directly. Without one, this
-//! node asks a remote replica, and tries the next replica if there is no answer. It long-polls each group for news, then fetches
+//! node asks a remote replica, and tries the next replica if there is no answer. It long-polls each group for updates, then fetches
 //! pages for each client.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub struct InitialState {
 /// Reads one connection's messages from a remote replica.
 pub struct RemoteReader {
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     group: GroupId,
     whose: QueueKey,
     /// The connection's key among the watchers of the group.
@@ -51,7 +51,7 @@ impl RemoteReader {
     /// Creates a reader that sees the group's state at `index` or later.
     pub fn new(
         node: &Arc<Node>,
-        life: &Arc<Incarnation>,
+        incarnation: &Arc<Incarnation>,
         group: GroupId,
         index: u64,
         whose: QueueKey,
@@ -62,7 +62,7 @@ impl RemoteReader {
         };
         Self {
             node: Arc::clone(node),
-            life: Arc::clone(life),
+            incarnation: Arc::clone(incarnation),
             group,
             whose,
             watcher,
@@ -124,7 +124,7 @@ impl RemoteReader {
     pub fn page(self: &Arc<Self>, from: u64) -> Vec<QueuedCopy> {
         let mut reading = self.reading.lock();
         if reading.poll_fetch(from, self.notifications()) {
-            self.life.tasks.spawn(Arc::clone(self).read(from));
+            self.incarnation.tasks.spawn(Arc::clone(self).read(from));
         }
         reading.copies().to_vec()
     }
@@ -135,7 +135,7 @@ impl RemoteReader {
         is_empty && self.reading.lock().has_ended(self.notifications())
     }
 
-    /// A number that rises with each news. A higher index counts as news.
+    /// A number that rises with each update. A higher index counts as an update.
     fn notifications(&self) -> u64 {
         let watchers = self.node.remote.watchers(self.group);
         watchers.notifications(&self.watcher) + self.index.load(Ordering::Acquire)

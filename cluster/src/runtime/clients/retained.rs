@@ -12,7 +12,7 @@ use flotte_cluster_state::meta::retained_memory;
 use flotte_cluster_steps::clients::commands::retain_parts;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{Retain, RetainReply, SetRetainedRoom, retain_reply};
+use flotte_proto::{Retain, RetainReply, SetRetainedBudget, retain_reply};
 use futures::future::BoxFuture;
 use prost::Message;
 use tracing::warn;
@@ -25,7 +25,7 @@ use crate::runtime::node::{LogKey, Node};
 
 /// The byte limit for a message's properties. They must fit into one command, and the leader rejects batches of 6 MiB.
 pub const PROPERTIES_MAX: usize = 5 << 20;
-/// How long a node waits for the commit of its room.
+/// How long a node waits for the commit of its budget.
 const REPORT_MAX: Duration = Duration::from_secs(1);
 /// The meta index and the result of a retained message.
 pub type Outcome = Result<(u64, retain_reply::Result), Refused>;
@@ -33,24 +33,28 @@ pub type Outcome = Result<(u64, retain_reply::Result), Refused>;
 /// Proposes a message as one command, in call order. Resolves once this node has applied it.
 pub fn propose(
     node: &Arc<Node>,
-    life: &Incarnation,
-    retain: Retain,
-) -> BoxFuture<'static, Outcome> {
-    let memory = memory_of(&retain);
-    outcome(node, memory, life.proposers.meta(Command::Retain(retain)))
-}
-
-/// Like [`propose`], for a message that nobody acknowledges.
-pub fn propose_lazily(
-    node: &Arc<Node>,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     retain: Retain,
 ) -> BoxFuture<'static, Outcome> {
     let memory = memory_of(&retain);
     outcome(
         node,
         memory,
-        life.proposers.meta_lazily(Command::Retain(retain)),
+        incarnation.proposers.meta(Command::Retain(retain)),
+    )
+}
+
+/// Like [`propose`], for a message that nobody acknowledges.
+pub fn propose_lazily(
+    node: &Arc<Node>,
+    incarnation: &Incarnation,
+    retain: Retain,
+) -> BoxFuture<'static, Outcome> {
+    let memory = memory_of(&retain);
+    outcome(
+        node,
+        memory,
+        incarnation.proposers.meta_lazily(Command::Retain(retain)),
     )
 }
 
@@ -70,31 +74,34 @@ fn outcome(node: &Arc<Node>, memory: u64, reply: Proposed) -> BoxFuture<'static,
 /// Proposes a message with its payload in parts, starting at the first poll. Resolves like [`propose`].
 pub fn propose_in_parts(
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     mut retain: Retain,
     progress: Option<Arc<dyn Progress>>,
 ) -> BoxFuture<'static, Outcome> {
-    let tasks = life.tasks.clone();
+    let tasks = incarnation.tasks.clone();
     let transfer = async move {
         let progressed = || progress.iter().for_each(|progress| progress.progressed());
-        let (number, _turn) = life.retaining.turn(progressed).await;
+        let (number, _turn) = incarnation.retaining.turn(progressed).await;
         let memory = memory_of(&retain);
         for part in retain_parts(&mut retain, number, PART_BYTES) {
             // Send nothing if the local replica already shows no capacity. The state machine makes the final decision.
             let has_capacity = |begin| node.meta.read().has_capacity_for(begin).unwrap_or(false);
             if !part.begin.as_ref().is_none_or(has_capacity) {
                 log_refusal(&node, memory);
-                return refuse(&node, &life, retain).await;
+                return refuse(&node, &incarnation, retain).await;
             }
-            let (_, reply) = life.proposers.meta(Command::RetainPart(part)).await?;
+            let (_, reply) = incarnation
+                .proposers
+                .meta(Command::RetainPart(part))
+                .await?;
             if decoded(reply)?.result() != retain_reply::Result::Stored {
                 log_refusal(&node, memory);
-                return refuse(&node, &life, retain).await;
+                return refuse(&node, &incarnation, retain).await;
             }
             progressed();
         }
         retain.assembly = number;
-        propose(&node, &life, retain).await
+        propose(&node, &incarnation, retain).await
     };
     Box::pin(async move { detach(&tasks, transfer).await })
 }
@@ -103,7 +110,7 @@ pub fn propose_in_parts(
 /// retained message is deleted.
 pub fn refuse(
     node: &Arc<Node>,
-    life: &Incarnation,
+    incarnation: &Incarnation,
     mut retain: Retain,
 ) -> BoxFuture<'static, Outcome> {
     if !retain.evict {
@@ -113,29 +120,33 @@ pub fn refuse(
         message.payload.clear();
         message.properties.clear();
     }
-    let deleted = propose(node, life, retain);
+    let deleted = propose(node, incarnation, retain);
     Box::pin(async move { Ok((deleted.await?.0, retain_reply::Result::Quota)) })
 }
 
-/// Tells the cluster if this node's room has changed, or if its Up came before the feature level that stores the room.
-pub async fn report_room(node: &Node) {
-    let bytes = node.retained_room.load(Ordering::Relaxed);
-    let is_news = {
+/// Tells the cluster if this node's budget has changed, or if its Up came before the feature level that stores the budget.
+pub async fn report_budget(node: &Node) {
+    let bytes = node.retained_budget.load(Ordering::Relaxed);
+    let is_new = {
         let meta = node.meta.read();
         let member = meta.members().get(&node.id);
         meta.feature_level() >= FeatureLevel::EXACT_QUEUES
-            && member.is_some_and(|member| member.retained_room != bytes)
+            && member.is_some_and(|member| member.retained_budget != bytes)
     };
-    if is_news {
-        report(node, Command::SetRetainedRoom(SetRetainedRoom { bytes })).await;
+    if is_new {
+        report(
+            node,
+            Command::SetRetainedBudget(SetRetainedBudget { bytes }),
+        )
+        .await;
     }
 }
 
 /// Proposes a fact about this node, if the node serves.
 pub(super) async fn report(node: &Node, command: Command) {
-    if let Some(life) = node.life().filter(|_| node.lease.held()) {
+    if let Some(incarnation) = node.incarnation().filter(|_| node.lease.held()) {
         // The proposer keeps retrying after the timeout.
-        let _ = tokio::time::timeout(REPORT_MAX, life.proposers.meta(command)).await;
+        let _ = tokio::time::timeout(REPORT_MAX, incarnation.proposers.meta(command)).await;
     }
 }
 
@@ -148,23 +159,23 @@ fn memory_of(retain: &Retain) -> u64 {
 
 /// Logs the refusal of a message of this `memory`.
 pub fn log_refusal(node: &Node, memory: u64) {
-    let Some(times) = node.is_due(LogKey::RetainedRoom) else {
+    let Some(times) = node.is_due(LogKey::RetainedBudget) else {
         return;
     };
     let (_, of_devices) = crate::runtime::devices::usage(node);
-    let (used, room) = {
+    let (used, budget) = {
         let meta = node.meta.read();
         (
             meta.retained().memory() + meta.assembling().1 + of_devices,
-            meta.retained_room(),
+            meta.retained_budget(),
         )
     };
-    if let Some(room) = room.filter(|room| used + memory > room.bytes) {
+    if let Some(budget) = budget.filter(|budget| used + memory > budget.bytes) {
         warn!(
             times,
             used,
-            room = room.bytes,
-            smallest = node.name_of(room.node),
+            room = budget.bytes,
+            smallest = node.name_of(budget.node),
             "retained messages are refused, because the smallest node has no memory for them: delete some, or give that node \
              more memory, or set its `limits.memory_high_water` or `retained.max_bytes`"
         );

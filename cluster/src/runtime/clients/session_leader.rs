@@ -26,7 +26,7 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct GroupLeader {
     pub node: Arc<Node>,
-    pub life: Arc<Incarnation>,
+    pub incarnation: Arc<Incarnation>,
     pub group: GroupId,
     pub replica: Replica,
 }
@@ -45,7 +45,7 @@ impl GroupLeader {
         let began = Instant::now();
         let settled_after = self.node.config.barrier_max();
         let settled_after_ms = u64::try_from(settled_after.as_millis()).unwrap_or(u64::MAX);
-        let mut duties = Duties::new(self.group, self.life.me, settled_after_ms);
+        let mut duties = Duties::new(self.group, self.incarnation.me, settled_after_ms);
         let mut membership = self.node.meta.membership();
         let mut status = self.replica.group.watch();
         let (mut tick, mut slow) = (tick::interval(TICK), tick::interval(tick::SLOW));
@@ -72,7 +72,7 @@ impl GroupLeader {
                     Step::Done(done) => duties.handle_done(done),
                     Step::Sent(key, enqueued) => {
                         duties.handle_done(Done::Sent(key));
-                        let finished = finish_message(Arc::clone(&self.life), self.group, key, enqueued);
+                        let finished = finish_message(Arc::clone(&self.incarnation), self.group, key, enqueued);
                         in_flight.push(finished.map(move |()| Step::Done(Done::Published(key))).boxed());
                     }
                 }
@@ -126,22 +126,22 @@ impl GroupLeader {
             Order::Propose(commands) => {
                 let commands = commands.into_iter();
                 let replies =
-                    commands.map(|command| self.life.proposers.session(self.group, command));
+                    commands.map(|command| self.incarnation.proposers.session(self.group, command));
                 let replies = join_all(replies);
                 Some(replies.map(|_| Step::Done(Done::Proposed)).boxed())
             }
             Order::Route(routes) => {
                 let routes = routes.into_iter().map(meta_command::Command::SetGroupRoute);
-                let replies = join_all(routes.map(|route| self.life.proposers.meta(route)));
+                let replies = join_all(routes.map(|route| self.incarnation.proposers.meta(route)));
                 Some(replies.map(|_| Step::Done(Done::Routed)).boxed())
             }
             Order::Publish(key, entry) => Some(self.publish(key, entry)),
             Order::Notify(ended) => {
-                let notified = self.life.kicks.kick(end_session(self.group, &ended));
+                let notified = self.incarnation.kicks.kick(end_session(self.group, &ended));
                 Some(notified.map(|_| Step::Done(Done::Notified(ended))).boxed())
             }
             Order::End(ended) => {
-                drop(self.life.kicks.kick(end_session(self.group, &ended)));
+                drop(self.incarnation.kicks.kick(end_session(self.group, &ended)));
                 None
             }
         }

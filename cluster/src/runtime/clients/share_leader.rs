@@ -75,7 +75,7 @@ impl GroupLeader {
                     let mut copies = vec![first];
                     copies.extend(std::iter::from_fn(|| answers.try_recv().ok()));
                     let keys: Vec<u64> = copies.iter().map(|copy| copy.key).collect();
-                    let moved = self.life.proposers.session(self.group, Command::Moved(Moved { copies }));
+                    let moved = self.incarnation.proposers.session(self.group, Command::Moved(Moved { copies }));
                     reports.push(moved.map(|_| keys));
                 }
                 Some(keys) = reports.next() => for key in keys {
@@ -108,12 +108,15 @@ impl GroupLeader {
                 .to
                 .as_ref()
                 .map_or(Bytes::new(), |to| to.client.clone());
-            let (answered, group) = (in_flight.answered.clone(), self.life.group_of(&client));
+            let (answered, group) = (
+                in_flight.answered.clone(),
+                self.incarnation.group_of(&client),
+            );
             let done = move |reply: EnqueueReply| {
                 let _ = answered.try_send(shares::outcome(key, &reply));
             };
             // No backpressure is needed: only a few messages are in flight.
-            let _ = self.life.enqueuing.enqueue(
+            let _ = self.incarnation.enqueuing.enqueue(
                 group,
                 Message {
                     enqueue: command,
@@ -140,12 +143,12 @@ impl GroupLeader {
             .keep(&absent);
         let mut remote: BTreeMap<GroupId, Vec<Absent>> = BTreeMap::new();
         for one in absent {
-            let group = self.life.group_of(&one.client);
+            let group = self.incarnation.group_of(&one.client);
             match self.node.machine_of(group) {
                 Some(machine) => {
                     let has_ended = shares::has_ended(&one, &machine.read());
                     if has_ended {
-                        end_member(&self.node, &self.life, self.group, one);
+                        end_member(&self.node, &self.incarnation, self.group, one);
                     } else if let Some(end) = end_of(&machine, &one.client, 0) {
                         note_end(&self.node, self.group, &one, end);
                     }
@@ -155,8 +158,8 @@ impl GroupLeader {
         }
         let is_asking = in_flight.asking.as_ref();
         if !remote.is_empty() && is_asking.is_none_or(JoinHandle::is_finished) {
-            let (node, life) = (Arc::clone(&self.node), Arc::clone(&self.life));
-            let asking = end_former_remotely(node, life, self.group, remote);
+            let (node, incarnation) = (Arc::clone(&self.node), Arc::clone(&self.incarnation));
+            let asking = end_former_remotely(node, incarnation, self.group, remote);
             in_flight.asking = Some(spawn(asking));
         }
     }
@@ -185,7 +188,7 @@ impl GroupLeader {
                 ..LeaveShare::default()
             };
             drop(
-                self.life
+                self.incarnation
                     .proposers
                     .session(self.group, Command::LeaveShare(end)),
             );
@@ -215,7 +218,7 @@ impl GroupLeader {
 
     fn set_route(&self, command: Option<meta_command::Command>) {
         if let Some(command) = command {
-            drop(self.life.proposers.meta(command));
+            drop(self.incarnation.proposers.meta(command));
         }
     }
 
@@ -246,12 +249,16 @@ fn note_end(node: &Node, group: GroupId, member: &Absent, end: SessionEnd) {
     }
 }
 
-fn end_member(node: &Node, life: &Incarnation, group: GroupId, member: Absent) {
+fn end_member(node: &Node, incarnation: &Incarnation, group: GroupId, member: Absent) {
     let leave = LeaveShare {
         keeps_queue: is_awaited(node, &member.share),
         ..member.ends()
     };
-    drop(life.proposers.session(group, Command::LeaveShare(leave)));
+    drop(
+        incarnation
+            .proposers
+            .session(group, Command::LeaveShare(leave)),
+    );
 }
 
 /// Tells whether a queue must stay for a connected member, whose node may not have joined it yet.
@@ -265,7 +272,7 @@ fn is_awaited(node: &Node, share: &Bytes) -> bool {
 /// Works like [`GroupLeader::end_former`], for clients of groups without a local replica.
 async fn end_former_remotely(
     node: Arc<Node>,
-    life: Arc<Incarnation>,
+    incarnation: Arc<Incarnation>,
     group: GroupId,
     absent: BTreeMap<GroupId, Vec<Absent>>,
 ) {
@@ -278,7 +285,7 @@ async fn end_former_remotely(
             });
             let ask = Ask::Subscribers(SubscribersAsked { all: all.collect() });
             let answer = node.remote.ask_replica(their_group, 0, ask);
-            let answer = life.tasks.end.run_until_cancelled(answer).await;
+            let answer = incarnation.tasks.end.run_until_cancelled(answer).await;
             // If there is no answer, a later check asks about these members again.
             let answer = answer.flatten().unwrap_or_default();
             for end in answer.ends {
@@ -288,7 +295,7 @@ async fn end_former_remotely(
             }
             for place in answer.former {
                 if let Some(one) = members.get(place as usize) {
-                    end_member(&node, &life, group, one.clone());
+                    end_member(&node, &incarnation, group, one.clone());
                 }
             }
         }

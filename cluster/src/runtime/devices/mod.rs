@@ -52,7 +52,7 @@ pub fn usage(node: &Node) -> (RetainedUsage, u64) {
 }
 
 /// Runs for one incarnation. It rests while the cluster has no patterns.
-pub async fn maintain(node: Arc<Node>, life: Arc<Incarnation>) {
+pub async fn maintain(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let declared = || Arc::clone(node.meta.read().device_patterns().declared());
     for pattern in &node.config.device_topics {
         if !(declared().topics().patterns().iter()).any(|one| one.as_str() == pattern) {
@@ -69,8 +69,8 @@ pub async fn maintain(node: Arc<Node>, life: Arc<Incarnation>) {
     loop {
         sleep(pause).await;
         let before = node.devices.usages.lock().held();
-        join_all(life.groups().map(|group| note_usage(&node, group))).await;
-        let _ = timeout(node.config.barrier_max(), activate(&node, &life)).await;
+        join_all(incarnation.groups().map(|group| note_usage(&node, group))).await;
+        let _ = timeout(node.config.barrier_max(), activate(&node, &incarnation)).await;
         pause = match is_near_a_limit(&node) && node.devices.usages.lock().held() != before {
             true => USAGE_EVERY_NEAR,
             false => (2 * pause).clamp(USAGE_EVERY_NEAR, USAGE_EVERY),
@@ -102,18 +102,18 @@ async fn note_usage(node: &Node, group: GroupId) {
 }
 
 /// The meta leader finishes a pattern whose node failed before the last step.
-async fn activate(node: &Node, life: &Incarnation) -> Option<()> {
+async fn activate(node: &Node, incarnation: &Incarnation) -> Option<()> {
     let (pattern, index) = {
         let meta = node.meta.read();
         let pattern = meta.device_patterns().inactive();
         (pattern?.to_string(), meta.index())
     };
     node.meta_group.is_leader().then_some(())?;
-    life.barrier.wait(index).await.ok()?;
+    incarnation.barrier.wait(index).await.ok()?;
     let command = Command::ChangeDeviceTopics(ChangeDeviceTopics {
         step: Step::Activate.into(),
         pattern,
         proposed_index: 0,
     });
-    life.proposers.meta(command).await.ok().map(drop)
+    incarnation.proposers.meta(command).await.ok().map(drop)
 }

@@ -33,7 +33,7 @@ pub struct Line {
 /// A message on its way to a log.
 pub struct Retaining {
     pub node: Arc<Node>,
-    pub life: Arc<Incarnation>,
+    pub incarnation: Arc<Incarnation>,
     pub retain: Retain,
     /// This node refuses the message, for its size or for a full disk.
     pub is_refused: bool,
@@ -60,7 +60,7 @@ impl Retaining {
             return self.propose_to(owner.map(|owner| owner.group));
         }
         let (turn, next) = oneshot::channel();
-        let (earlier, tasks) = (last.replace(next), self.life.tasks.clone());
+        let (earlier, tasks) = (last.replace(next), self.incarnation.tasks.clone());
         drop(last);
         detach(&tasks, async move {
             if let Some(earlier) = earlier {
@@ -75,7 +75,7 @@ impl Retaining {
         if is_proposed(&self.node.meta.read()) {
             let attempt = Retaining {
                 node: Arc::clone(&self.node),
-                life: Arc::clone(&self.life),
+                incarnation: Arc::clone(&self.incarnation),
                 retain: self.retain.clone(),
                 is_refused: self.is_refused,
                 is_lazy: self.is_lazy,
@@ -109,24 +109,24 @@ impl Retaining {
     }
 
     fn propose_to_meta(mut self) -> BoxFuture<'static, Outcome> {
-        let is_refused = self.is_refused || !self.leave_room_for_groups();
+        let is_refused = self.is_refused || !self.leave_headroom_for_groups();
         if is_refused && !self.is_refused {
             retained::log_refusal(&self.node, size_of(&self.retain).memory);
         }
         let message = self.retain.message.as_ref();
         if is_refused {
-            retained::refuse(&self.node, &self.life, self.retain)
+            retained::refuse(&self.node, &self.incarnation, self.retain)
         } else if message.is_some_and(|one| one.payload.len() > PART_BYTES) {
-            retained::propose_in_parts(self.node, self.life, self.retain, self.progress)
+            retained::propose_in_parts(self.node, self.incarnation, self.retain, self.progress)
         } else if self.is_lazy {
-            retained::propose_lazily(&self.node, &self.life, self.retain)
+            retained::propose_lazily(&self.node, &self.incarnation, self.retain)
         } else {
-            retained::propose(&self.node, &self.life, self.retain)
+            retained::propose(&self.node, &self.incarnation, self.retain)
         }
     }
 
     /// Lowers the limits of a message for the meta group by what the session groups hold. Returns `false` if it cannot fit.
-    fn leave_room_for_groups(&mut self) -> bool {
+    fn leave_headroom_for_groups(&mut self) -> bool {
         let meta = self.node.meta.read();
         if meta.device_patterns().declared().is_empty() {
             return true;
@@ -166,7 +166,7 @@ impl Retaining {
             return Box::pin(async { Ok((0, Answer::Quota)) });
         }
         // Clients that connect again and again must not pile up messages for a lost group. The outbox has its own bound.
-        let proposer = self.life.proposers.messages(group);
+        let proposer = self.incarnation.proposers.messages(group);
         let is_clogged = proposer.is_some_and(|one| one.is_full() && one.is_silent());
         if is_clogged && self.retain.outbox_key.is_none() {
             return Box::pin(async { Err(Refused::NotServing) });
@@ -193,7 +193,10 @@ impl Retaining {
             after: None,
         };
         drop((usages, meta));
-        let reply = self.life.enqueuing.retain(group, command, self.progress);
+        let reply = self
+            .incarnation
+            .enqueuing
+            .retain(group, command, self.progress);
         Box::pin(async move {
             let (index, reply) = reply.await?;
             let reply = RetainReply::decode(reply).map_err(|_| Refused::NotServing)?;

@@ -54,19 +54,23 @@ impl<T: Copy> Rounds<T> {
 
 /// Waits until the Up nodes have enqueued all retained messages that they have proposed so far. The barrier cannot do that for
 /// device topics: it goes by the meta index, which stands still while only devices publish. The caller limits the wait.
-pub async fn routed(node: &Node, life: &Incarnation) {
+pub async fn routed(node: &Node, incarnation: &Incarnation) {
     let up = || Vec::from_iter(node.meta.read().up_members().map(|(one, _)| one));
     let round = async {
-        join_all(up().into_iter().map(|one| ask_routed(node, life, one))).await;
+        join_all(
+            up().into_iter()
+                .map(|one| ask_routed(node, incarnation, one)),
+        )
+        .await;
     };
     node.devices.rounds.routed.join(round).await;
 }
 
-async fn ask_routed(node: &Node, life: &Incarnation, asked: NodeRef) {
+async fn ask_routed(node: &Node, incarnation: &Incarnation, asked: NodeRef) {
     if asked.node == node.id {
-        return life.routings.wait().await;
+        return incarnation.routings.wait().await;
     }
-    let limit = ASK_TIMEOUT + life.routings.wait_max;
+    let limit = ASK_TIMEOUT + incarnation.routings.wait_max;
     while node.meta.read().is_up(asked) {
         let request = Body::AppliedRequest(AppliedRequest {
             index: 0,

@@ -11,7 +11,7 @@ use flotte_cluster_base::task::Tasks;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
-use flotte_cluster_steps::link::Lane;
+use flotte_cluster_steps::link::SizeClass;
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::message_part_reply::Result as Answer;
@@ -178,8 +178,8 @@ impl Enqueuer {
         both.for_each(|progress| progress.progressed());
     }
 
-    /// Sends a message to a session group, in order per publisher. Returns the lane if it is now full.
-    pub fn enqueue(self: &Arc<Self>, group: GroupId, message: Message) -> Option<Lane> {
+    /// Sends a message to a session group, in order per publisher. Returns the size class if its queue is now full.
+    pub fn enqueue(self: &Arc<Self>, group: GroupId, message: Message) -> Option<SizeClass> {
         let mut lines = self.lines.lock();
         if lines.silent.contains(&group) {
             if !self.proposers.is_stalled(group, BatchStream::Messages) {
@@ -193,12 +193,12 @@ impl Enqueuer {
         let is_large = message.is_large();
         if !is_large && lines.all.is_empty() {
             drop(lines);
-            return self.enqueue_now(group, message).then_some(Lane::Main);
+            return self.enqueue_now(group, message).then_some(SizeClass::Main);
         }
         let way = (group, message.enqueue.publisher.clone());
         if !is_large && !lines.all.contains_key(&way) {
             drop(lines);
-            return self.enqueue_now(group, message).then_some(Lane::Main);
+            return self.enqueue_now(group, message).then_some(SizeClass::Main);
         }
         let is_new = lines.push(&way, message);
         let is_full = lines.is_full();
@@ -206,7 +206,7 @@ impl Enqueuer {
         if is_new {
             self.tasks.spawn(Arc::clone(self).run_queue(way));
         }
-        is_full.then_some(Lane::Large)
+        is_full.then_some(SizeClass::Large)
     }
 
     /// Commits an empty `Enqueue` behind the messages of a publisher. It changes nothing. Returns its log index.
@@ -234,12 +234,12 @@ impl Enqueuer {
         Ok(self.proposers.session(group, empty).await?.0)
     }
 
-    /// Resolves when a lane to a session group takes messages again.
-    pub async fn capacity(&self, group: GroupId, lane: Lane) {
-        match (lane, self.proposers.messages(group)) {
-            (Lane::Main, Some(proposer)) => proposer.capacity().await,
-            (Lane::Main, None) => {}
-            (Lane::Large, _) => drop(
+    /// Resolves when a queue to a session group takes messages again.
+    pub async fn capacity(&self, group: GroupId, class: SizeClass) {
+        match (class, self.proposers.messages(group)) {
+            (SizeClass::Main, Some(proposer)) => proposer.capacity().await,
+            (SizeClass::Main, None) => {}
+            (SizeClass::Large, _) => drop(
                 self.tasks
                     .end
                     .run_until_cancelled(self.large_capacity())
@@ -250,8 +250,8 @@ impl Enqueuer {
 
     /// Like [`Enqueuer::capacity`], but gives up if the group is silent. No timeout ends a publish at QoS 0, so a lost group would
     /// hold up all other messages of the publisher.
-    pub async fn capacity_for_qos0(&self, group: GroupId, lane: Lane) {
-        while timeout(QOS0_PATIENCE, self.capacity(group, lane))
+    pub async fn capacity_for_qos0(&self, group: GroupId, class: SizeClass) {
+        while timeout(QOS0_PATIENCE, self.capacity(group, class))
             .await
             .is_err()
         {

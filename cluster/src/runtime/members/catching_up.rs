@@ -18,22 +18,24 @@ const AGAIN: Duration = Duration::from_millis(50);
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
 /// Marks each local replica as caught up once it reaches the commit index from its leader. Runs for one incarnation.
-pub async fn catch_up(node: Arc<Node>, life: Arc<Incarnation>) {
+pub async fn catch_up(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let mut membership = node.meta.membership();
     loop {
         membership.borrow_and_update();
-        let is_growing = !growing(&node, &life).is_empty();
-        let lagging = behind(&node, &life);
+        let is_growing = !growing(&node, &incarnation).is_empty();
+        let lagging = behind(&node, &incarnation);
         let rounds = lagging.iter().map(|group| async {
             let round = tokio::time::timeout(ROUND_MAX, reaches_its_group(&node, *group));
             if matches!(round.await, Ok(Some(()))) {
-                life.caught_up.send_if_modified(|all| all.insert(*group));
+                incarnation
+                    .caught_up
+                    .send_if_modified(|all| all.insert(*group));
             }
         });
         join_all(rounds).await;
-        let is_done = behind(&node, &life).is_empty();
+        let is_done = behind(&node, &incarnation).is_empty();
         if is_done && !lagging.is_empty() {
-            let replicas = life.caught_up.borrow().len();
+            let replicas = incarnation.caught_up.borrow().len();
             info!(replicas, "all replicas on this node have caught up");
         }
         tokio::select! {
@@ -45,13 +47,16 @@ pub async fn catch_up(node: Arc<Node>, life: Arc<Incarnation>) {
 
 /// Resolves when this node is Up and its replicas have caught up.
 pub async fn caught_up(node: &Node) {
-    let (mut lives, mut membership) = (node.lives.subscribe(), node.meta.membership());
+    let (mut incarnations, mut membership) =
+        (node.incarnations.subscribe(), node.meta.membership());
     loop {
-        lives.borrow_and_update();
+        incarnations.borrow_and_update();
         membership.borrow_and_update();
-        let life = node.life();
-        let mut caught_up = life.as_ref().map(|life| life.caught_up.subscribe());
-        if life.is_some_and(|life| behind(node, &life).is_empty()) {
+        let incarnation = node.incarnation();
+        let mut caught_up = incarnation
+            .as_ref()
+            .map(|incarnation| incarnation.caught_up.subscribe());
+        if incarnation.is_some_and(|incarnation| behind(node, &incarnation).is_empty()) {
             return;
         }
         let more = async {
@@ -62,24 +67,25 @@ pub async fn caught_up(node: &Node) {
         };
         tokio::select! {
             () = more => {}
-            _ = lives.changed() => {}
+            _ = incarnations.changed() => {}
             _ = membership.changed() => {}
         }
     }
 }
 
 /// The groups assigned to this node whose local replica has not caught up in this incarnation.
-pub fn behind(node: &Node, life: &Incarnation) -> Vec<GroupId> {
+pub fn behind(node: &Node, incarnation: &Incarnation) -> Vec<GroupId> {
     let meta = node.meta.read();
-    life.readiness
+    incarnation
+        .readiness
         .lock()
-        .behind(&meta, &life.caught_up.borrow())
+        .behind(&meta, &incarnation.caught_up.borrow())
 }
 
 /// The groups that have lacked a voter since this node came Up, and are getting one.
-pub fn growing(node: &Node, life: &Incarnation) -> Vec<GroupId> {
+pub fn growing(node: &Node, incarnation: &Incarnation) -> Vec<GroupId> {
     let (status, meta) = (node.meta_group.status(), node.meta.read());
-    life.readiness.lock().growing(&meta, &status)
+    incarnation.readiness.lock().growing(&meta, &status)
 }
 
 /// Asks the group's leader for the commit index and waits until the local replica has applied it.
@@ -87,6 +93,6 @@ async fn reaches_its_group(node: &Node, id: GroupId) -> Option<()> {
     let replica = node.replica(id)?;
     let index = read_index(node.id, &node.network, &replica.group).await?;
     replica.group.wait_applied(index).await.ok()?;
-    // The replica may have moved away meanwhile. If it counted as caught up, this node would never poll for news.
+    // The replica may have moved away meanwhile. If it counted as caught up, this node would never poll for updates.
     (!replica.machine.is_retired()).then_some(())
 }

@@ -44,11 +44,11 @@ pub async fn undrain(node: &Node) {
 
 /// Announces whether this node is draining, either on an operator's request or because its disk is full.
 pub async fn announce_drain(node: &Node) {
-    if let Some(life) = node.life() {
+    if let Some(incarnation) = node.incarnation() {
         let draining = node.is_draining();
         let command = meta_command::Command::Draining(Draining { draining });
         // The proposer keeps retrying after the timeout.
-        let _ = tokio::time::timeout(ANNOUNCE_MAX, life.proposers.meta(command)).await;
+        let _ = tokio::time::timeout(ANNOUNCE_MAX, incarnation.proposers.meta(command)).await;
     }
 }
 

@@ -150,8 +150,8 @@ impl Membership {
             return Err(why);
         }
         self.newcomers.verify(&self.node, hello).await?;
-        let life = self.node.life().ok_or(NOT_UP)?;
-        let (_, reply) = life
+        let incarnation = self.node.incarnation().ok_or(NOT_UP)?;
+        let (_, reply) = incarnation
             .proposers
             .meta(meta_command::Command::Join(join))
             .await

@@ -143,8 +143,10 @@ impl Membership {
     }
 
     async fn mark(&self, name: &str, leaving: Leaving) -> Result<(), LeaveError> {
-        let life = self.node.life().ok_or(LeaveError::NoAnswer)?;
-        let asked = life.proposers.meta(meta_command::Command::Leaving(leaving));
+        let incarnation = self.node.incarnation().ok_or(LeaveError::NoAnswer)?;
+        let asked = incarnation
+            .proposers
+            .meta(meta_command::Command::Leaving(leaving));
         let asked = tokio::time::timeout(self.node.config.barrier_max(), asked).await;
         let Ok(Ok((_, reply))) = asked else {
             return Err(LeaveError::NoAnswer);
@@ -224,13 +226,15 @@ impl Membership {
     /// The last step of leaving: the cluster bans this node's id, and the data directory can no longer start a node. Returns
     /// false if the node is not ready to leave, the leave was cancelled, or the commit is not confirmed.
     pub(crate) async fn leave_for_good(&self) -> bool {
-        let Some(life) = self.node.life().filter(|_| self.holds_nothing()) else {
+        let Some(incarnation) = self.node.incarnation().filter(|_| self.holds_nothing()) else {
             return false;
         };
         let forget = Forget {
             node_id: self.node.id.0,
         };
-        let forgotten = life.proposers.meta(meta_command::Command::Forget(forget));
+        let forgotten = incarnation
+            .proposers
+            .meta(meta_command::Command::Forget(forget));
         let forgotten = tokio::time::timeout(self.node.config.barrier_max(), forgotten).await;
         if let Ok(Ok((index, reply))) = &forgotten
             && RefusedReply::decode(reply.clone()).is_ok_and(|refused| !refused.reason.is_empty())

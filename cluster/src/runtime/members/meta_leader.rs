@@ -48,7 +48,7 @@ async fn maintain(node: &Node) {
     let status = node.meta_group.status();
 
     // Until its first Up, this process is replaying the log and may see an outdated member list.
-    if status.leader != Some(node.id) || *node.lives.borrow() == 0 {
+    if status.leader != Some(node.id) || *node.incarnations.borrow() == 0 {
         return;
     }
     if leads_and_something_expired(node) {
@@ -71,7 +71,9 @@ async fn adjust_voters(node: &Node, status: &GroupStatus) {
 
 /// Begins the moves of session groups that the planner asks for.
 fn move_replicas(node: &Node) {
-    let Some(life) = node.life() else { return };
+    let Some(incarnation) = node.incarnation() else {
+        return;
+    };
     let now_ms = node.meta.time().now_ms();
     let moves = next_moves(
         node.id,
@@ -87,13 +89,15 @@ fn move_replicas(node: &Node) {
         }
         // A duplicate proposal for the same move has no effect.
         let place = meta_command::Command::Place(moved.into());
-        drop(life.proposers.meta(place));
+        drop(incarnation.proposers.meta(place));
     }
 }
 
 /// Removes a Down member whose time has come.
 fn remove_expired_members(node: &Node) {
-    let Some(life) = node.life() else { return };
+    let Some(incarnation) = node.incarnation() else {
+        return;
+    };
     let now = node.meta.time().now_ms();
     let (down_after, forget_after) = (node.config.node_down_after, node.config.forget_after);
     let status = node.meta_group.status();
@@ -119,7 +123,7 @@ fn remove_expired_members(node: &Node) {
             false => warn!(node = name, "removing a member that is down"),
         }
     }
-    let forget = life
+    let forget = incarnation
         .proposers
         .meta(meta_command::Command::Forget(Forget { node_id: id.0 }));
     spawn(async move {

@@ -96,7 +96,7 @@ pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
             }
         }
         clear_leftovers(&node, &placement).await;
-        let is_leased = node.life().is_none() || node.lease.held();
+        let is_leased = node.incarnation().is_none() || node.lease.held();
         // After a cut link or a lost lease, some Up node cannot reach this node. Its clients would wait for this leader, and
         // it would not learn when they are taken over. So other nodes must lead.
         let is_cut = members.get(&node.id).is_some_and(|me| me.cut && !me.up);
@@ -170,8 +170,10 @@ async fn hold(
             info!(group = %id, "stopping the local replica");
             node.groups.write().remove(&id);
             replica.machine.retire();
-            if let Some(life) = node.life() {
-                life.caught_up.send_if_modified(|all| all.remove(&id));
+            if let Some(incarnation) = node.incarnation() {
+                incarnation
+                    .caught_up
+                    .send_if_modified(|all| all.remove(&id));
             }
             replica.stop.cancel();
             replica.group.shutdown().await;
@@ -337,7 +339,7 @@ async fn is_still_assigned(
     limit: Duration,
 ) -> bool {
     let checked = async {
-        let index = node.life()?.reads.read_index().await.ok()?;
+        let index = node.incarnation()?.reads.read_index().await.ok()?;
         node.meta_applied(index).await;
         Some(node.meta.read().placement().get(&id) == Some(assigned))
     };
@@ -348,10 +350,10 @@ async fn is_still_assigned(
 /// because a deposed leader does not know the voters. Returns whether the command is applied here.
 async fn report(node: &Node, group: &Group, term: u64, command: meta_command::Command) -> bool {
     let reported = async {
-        let life = node.life()?;
+        let incarnation = node.incarnation()?;
         group.read_index(Priority::Now).await.ok()?;
         (group.status().term == term).then_some(())?;
-        let (index, _) = life.proposers.meta(command).await.ok()?;
+        let (index, _) = incarnation.proposers.meta(command).await.ok()?;
         // Wait for the local replica, so that the next check does not propose this again.
         node.meta_applied(index).await;
         Some(())

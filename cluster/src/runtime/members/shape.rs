@@ -69,13 +69,13 @@ impl Membership {
                 voters: voters.unwrap_or(0),
                 replication_factor: replication_factor.unwrap_or(0),
             };
-            let life = self.node.life().ok_or(ReshapeError::NoAnswer)?;
+            let incarnation = self.node.incarnation().ok_or(ReshapeError::NoAnswer)?;
             if let Some(why) = self.node.meta.read().refuses_reshape(reshape) {
                 return Err(ReshapeError::Refused(why));
             }
             let committed = async {
                 let command = meta_command::Command::Reshape(reshape);
-                let (index, reply) = life.proposers.meta(command).await.ok()?;
+                let (index, reply) = incarnation.proposers.meta(command).await.ok()?;
                 // The caller reads the progress from the local replica next.
                 self.node.meta_applied(index).await;
                 RefusedReply::decode(reply).ok()

@@ -69,7 +69,7 @@ impl Membership {
     /// Probes the cluster at an address and checks whether this node may join it.
     pub fn plan_join<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<JoinPlan, JoinError>> {
         Box::pin(async move {
-            if self.node.life().is_none() {
+            if self.node.incarnation().is_none() {
                 return Err(JoinError::NotUp);
             }
             let hello = Hello {

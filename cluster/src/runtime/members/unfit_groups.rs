@@ -59,7 +59,7 @@ pub fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
         backlog_bytes: held.disk_bytes,
         snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
         usage: Some(replica.machine.users().all().into()),
-        memory_limit_bytes: node.backlogs.room().memory_bytes,
+        memory_limit_bytes: node.backlogs.budget().memory_bytes,
     }
 }
 
@@ -110,7 +110,7 @@ fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
 
 /// Returns `None` while this node is not Up, or no node that has the group answers.
 async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
-    node.life()?;
+    node.incarnation()?;
     let verdict = Verdict {
         size: ask_size(node, id, assigned).await?,
         cause: cause(node, assigned),
@@ -196,8 +196,8 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
     let capacity = Capacity {
-        clients_room: clients_room(node),
-        limits: node.backlogs.room(),
+        clients_budget: clients_budget(node),
+        limits: node.backlogs.budget(),
         held: node.backlog(),
         promised,
         memory: node.local.memory(),
@@ -214,16 +214,16 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
 }
 
 /// The sessions and wills that this node can still take. All of them may belong to one user.
-fn clients_room(node: &Node) -> Usage {
+fn clients_budget(node: &Node) -> Usage {
     let storage = node.config.storage;
-    let (of_all, of_user) = (storage.node_room, storage.node_room_of_user);
-    let room = Usage {
+    let (of_all, of_user) = (storage.node_budget, storage.node_budget_of_user);
+    let budget = Usage {
         sessions: of_all.sessions.min(of_user.sessions),
         bytes: of_all.bytes.min(of_user.bytes),
     };
     let replicas = node.groups.read();
     let used = replicas.values().map(|one| one.machine.users().all());
-    used.fold(room, Usage::without)
+    used.fold(budget, Usage::without)
 }
 
 impl Verdict {
@@ -248,15 +248,15 @@ async fn report(node: &Node) -> bool {
     let unfit = verdicts.iter().filter(|(_, one)| one.unfit_since.is_some());
     // Below feature level 9 no replica counts as incoming, so there is never anything to report.
     let groups: Vec<u32> = unfit.map(|(id, _)| id.0).collect();
-    let is_news = {
+    let is_new = {
         let meta = node.meta.read();
         let member = meta.members().get(&node.id);
         member.is_some_and(|member| member.unfit_groups != groups)
     };
-    if let Some(life) = node.life().filter(|_| is_news && node.lease.held()) {
+    if let Some(incarnation) = node.incarnation().filter(|_| is_new && node.lease.held()) {
         let command = Command::SetUnfitGroups(SetUnfitGroups { groups });
         // The proposer keeps retrying after the timeout.
-        let _ = tokio::time::timeout(ANSWER_MAX, life.proposers.meta(command)).await;
+        let _ = tokio::time::timeout(ANSWER_MAX, incarnation.proposers.meta(command)).await;
     }
-    !is_news
+    !is_new
 }

@@ -14,7 +14,7 @@ use crate::runtime::node::Node;
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// Runs until the meta state has the zone of this node.
-pub(crate) async fn name_zone(node: Arc<Node>, life: Arc<Incarnation>) {
+pub(crate) async fn name_zone(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let Some(zone) = &node.config.zone else {
         return;
     };
@@ -22,7 +22,12 @@ pub(crate) async fn name_zone(node: Arc<Node>, life: Arc<Incarnation>) {
     while node.meta.read().zone_of(node.id).unwrap_or_default() != zone {
         if node.meta.read().feature_level() >= FeatureLevel::ZONES {
             let named = SetZone { zone: zone.clone() };
-            if life.proposers.meta(Command::SetZone(named)).await.is_ok() {
+            if incarnation
+                .proposers
+                .meta(Command::SetZone(named))
+                .await
+                .is_ok()
+            {
                 return;
             }
             tokio::time::sleep(AGAIN).await;

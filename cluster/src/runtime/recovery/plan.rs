@@ -8,7 +8,7 @@ use std::sync::Arc;
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::replica::LogPosition;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::group::GroupMachine;
 use flotte_cluster_state::meta::MetaMachine;
@@ -229,8 +229,8 @@ fn who_runs(
         let up = answer.members.iter().filter(|one| answer.serves && one.up);
         alive.extend(up.map(|member| NodeId(member.node_id)).chain([id]));
         let ends = answer.logs.iter();
-        let ends =
-            ends.map(|&LogEnd { group, index, term }| (GroupId(group), Mark { index, term }));
+        let ends = ends
+            .map(|&LogEnd { group, index, term }| (GroupId(group), LogPosition { index, term }));
         others.push((hello.name.clone(), ends.collect()));
     }
     others.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -298,8 +298,9 @@ fn newest<M: Machine>(
 ) -> Result<(Arc<M>, Vec<BTreeSet<NodeId>>), RecoveryError> {
     let replicas = node.host.replicas();
     if let Some((group, machine)) = running {
-        let life = node.life().filter(|_| node.lease.held());
-        let follows = life.is_some_and(|life| !behind(node, &life).contains(&id));
+        let incarnation = node.incarnation().filter(|_| node.lease.held());
+        let follows =
+            incarnation.is_some_and(|incarnation| !behind(node, &incarnation).contains(&id));
         let end = replicas.log_end(id);
         if follows || end.is_some_and(|end| end.index > 0 && end.index == group.applied()) {
             let status = group.status();

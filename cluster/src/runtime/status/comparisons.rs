@@ -34,7 +34,7 @@ impl Comparer {
         loop {
             let is_due = tokio::select! {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => true,
-                () = self.comparisons.news() => false,
+                () = self.comparisons.changed() => false,
             };
             if is_due {
                 self.ask();

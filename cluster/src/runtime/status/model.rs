@@ -128,7 +128,7 @@ pub struct Status {
     /// The estimated memory of the retained messages.
     pub retained_memory: u64,
     /// The name of the member with the least memory for retained messages, and that memory.
-    pub retained_room: Option<(String, u64)>,
+    pub retained_budget: Option<(String, u64)>,
     /// The backlog of each link.
     pub links: Vec<(NodeId, Queued)>,
     /// The bytes of partly received large messages, by sending node.

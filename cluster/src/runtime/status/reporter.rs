@@ -26,7 +26,7 @@ pub struct Reporter {
 
 impl Reporter {
     pub fn status(&self) -> Status {
-        let (node, life) = (&self.node, self.node.life());
+        let (node, incarnation) = (&self.node, self.node.incarnation());
         let (nodes, groups) = (self.node_statuses(), self.group_statuses());
         let (devices, devices_memory) = devices::usage(node);
         let voters = self.voters();
@@ -39,7 +39,7 @@ impl Reporter {
             node_name: node.config.node_name.clone(),
             incarnation: node.identity.incarnation(),
             uptime: Duration::from_millis(wall_ms().saturating_sub(self.started_ms)),
-            state: match &life {
+            state: match &incarnation {
                 _ if self.membership.left.load(Ordering::Acquire) => State::Left,
                 None => State::Joining,
                 Some(_) if node.lease.held() => State::Up,
@@ -57,9 +57,9 @@ impl Reporter {
             ),
             retained_coming: meta.assembling(),
             retained_memory: meta.retained().memory() + devices_memory,
-            retained_room: meta
-                .retained_room()
-                .map(|room| (meta.name_of(room.node), room.bytes)),
+            retained_budget: meta
+                .retained_budget()
+                .map(|budget| (meta.name_of(budget.node), budget.bytes)),
             feature_level: meta.feature_level(),
             disk: node.disk.usage(),
             disk_full: node.disk.is_full(),
@@ -67,13 +67,13 @@ impl Reporter {
         };
         drop(meta);
         status.comparisons = outcomes(node);
-        if let Some(life) = life {
-            status.growing = growing(node, &life);
+        if let Some(incarnation) = incarnation {
+            status.growing = growing(node, &incarnation);
             status.without_quorum = node.without_quorum.lock().clone();
-            status.behind = behind(node, &life);
-            status.links = life.links.queued();
-            status.link_parts = life.inbox.lock().receiver.held_in_parts();
-            status.proposals = life.proposers.pending();
+            status.behind = behind(node, &incarnation);
+            status.links = incarnation.links.queued();
+            status.link_parts = incarnation.inbox.lock().receiver.held_in_parts();
+            status.proposals = incarnation.proposers.pending();
         }
         status.problems = self.problems(&status);
         status

@@ -64,16 +64,16 @@ impl std::fmt::Display for Answer {
 impl Reporter {
     /// Logs what this node is waiting for, whenever it has not been Up for a while.
     pub async fn log_waits(&self) {
-        let mut lives = self.node.lives.subscribe();
+        let mut incarnations = self.node.incarnations.subscribe();
         let mut pause = FIRST;
         loop {
-            lives.borrow_and_update();
-            if self.node.life().is_some() {
+            incarnations.borrow_and_update();
+            if self.node.incarnation().is_some() {
                 pause = FIRST;
-                if lives.changed().await.is_err() {
+                if incarnations.changed().await.is_err() {
                     return;
                 }
-            } else if timeout(pause, lives.changed()).await.is_err() {
+            } else if timeout(pause, incarnations.changed()).await.is_err() {
                 self.log_wait().await;
                 pause = EVERY;
             }
@@ -90,7 +90,7 @@ impl Reporter {
         });
         let answers: BTreeMap<String, Answer> =
             futures::future::join_all(asked).await.into_iter().collect();
-        if self.node.life().is_some() || self.node.leaving.is_cancelled() {
+        if self.node.incarnation().is_some() || self.node.leaving.is_cancelled() {
             return;
         }
         let said = answers

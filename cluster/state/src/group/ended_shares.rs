@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use flotte_proto::{EndedShareRecord, LaneMark, OutboxKey};
+use flotte_proto::{EndedShareRecord, LaneProgress, OutboxKey};
 
 /// Room for a few thousand queues, or 250,000 keys.
 const BYTES_MAX: usize = 2 << 20;
@@ -57,9 +57,9 @@ impl EndedShares {
             .any(|keys| key.key < keys.floor || keys.taken.contains(&key.key))
     }
 
-    /// Tells whether a lane has ended without assigning a message after `mark`.
-    pub fn has_ended_at(&self, share: &[u8], mark: LaneMark) -> bool {
-        self.of(share).any(|one| one.lane == Some(mark))
+    /// Tells whether a lane has ended without assigning a message after `progress`.
+    pub fn has_ended_at(&self, share: &[u8], progress: LaneProgress) -> bool {
+        self.of(share).any(|one| one.lane == Some(progress))
     }
 
     pub fn records(&self) -> impl Iterator<Item = EndedShareRecord> {
@@ -84,18 +84,18 @@ mod tests {
     #[test]
     fn the_oldest_records_are_forgotten() {
         let (mut ended, share) = (EndedShares::default(), Bytes::from(vec![b'a'; 1 << 10]));
-        let mark = |version| LaneMark {
+        let progress = |version| LaneProgress {
             version,
-            ..LaneMark::default()
+            ..LaneProgress::default()
         };
         for version in 0..2_048 {
             ended.push(EndedShareRecord {
                 share: share.clone(),
-                lane: Some(mark(version)),
+                lane: Some(progress(version)),
                 ..EndedShareRecord::default()
             });
         }
-        let known = [0, 1_000, 2_047].map(|version| ended.has_ended_at(&share, mark(version)));
+        let known = [0, 1_000, 2_047].map(|version| ended.has_ended_at(&share, progress(version)));
         assert_eq!(known, [false, true, true]);
     }
 }

@@ -231,7 +231,8 @@ impl Machine for GroupMachine {
         if self.remote_polls.is_asked() {
             let home =
                 |watcher: &Arc<[u8]>| Some((state.home_of(watcher)?.node, Arc::clone(watcher)));
-            self.remote_polls.note(effects.news.iter().filter_map(home));
+            self.remote_polls
+                .note(effects.updates.iter().filter_map(home));
         }
         drop(state);
         self.voids.log(self.group, index, &effects.void);
@@ -248,8 +249,8 @@ impl Machine for GroupMachine {
         }
         let busy = effects.fired || !effects.ended.is_empty();
         self.applied.lock().add(&mut effects);
-        if !effects.news.is_empty() {
-            self.watchers.note(effects.news);
+        if !effects.updates.is_empty() {
+            self.watchers.note(effects.updates);
         }
         // A replica carries no time while it replays its log. Those ends were reported before.
         if !effects.ended_backlogs.is_empty() && self.time.carried().is_some() {
@@ -308,7 +309,7 @@ mod tests {
     struct Connection;
 
     impl QueueWatcher for Connection {
-        fn news(&self) {}
+        fn wake(&self) {}
         fn received(&self, _: &[u64]) {}
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// The connection of a client with a durable session. Calls must not block.
 pub trait QueueWatcher: Send + Sync + 'static {
     /// The client may have new messages.
-    fn news(&self);
+    fn wake(&self);
     /// The group has committed that the client received these QoS 2 messages, so PUBREL may be sent.
     fn received(&self, sequences: &[u64]);
 }
@@ -78,12 +78,12 @@ impl QueueWatchers {
         self.add(clients, 1);
     }
 
-    /// Notifies a watcher of a page that was fetched for it. That does not count as news.
+    /// Notifies a watcher of a page that was fetched for it. That does not count as an update.
     pub fn note_page(&self, client: Arc<[u8]>) {
         self.add(vec![client], 0);
     }
 
-    fn add(&self, clients: Vec<Arc<[u8]>>, news: u64) {
+    fn add(&self, clients: Vec<Arc<[u8]>>, updates: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
         let was_empty = state.waiting.is_empty();
@@ -91,7 +91,7 @@ impl QueueWatchers {
             let Some(following) = state.all.get_mut(&client) else {
                 continue;
             };
-            following.notifications += news;
+            following.notifications += updates;
             if !std::mem::replace(&mut following.waits, true) {
                 state.waiting.push(client);
             }

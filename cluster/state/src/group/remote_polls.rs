@@ -23,7 +23,7 @@ pub struct RemotePolls {
 #[derive(Debug)]
 struct Poller {
     /// Notifications that the node has not received yet.
-    news: News,
+    updates: Updates,
     /// Counts the node's polls. Only the latest poll gets the notifications.
     turn: u64,
     wake: Arc<Notify>,
@@ -31,13 +31,13 @@ struct Poller {
 
 /// Clients that have new messages.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct News {
+pub struct Updates {
     pub clients: BTreeSet<Arc<[u8]>>,
     /// Any client of the node may have new messages.
     pub all: bool,
 }
 
-impl News {
+impl Updates {
     fn is_empty(&self) -> bool {
         self.clients.is_empty() && !self.all
     }
@@ -70,7 +70,7 @@ impl RemotePolls {
         let mut nodes = self.nodes.lock();
         for (node, client) in clients {
             if let Some(poller) = nodes.get_mut(&node) {
-                poller.news.add(client);
+                poller.updates.add(client);
                 poller.wake.notify_waiters();
             }
         }
@@ -79,24 +79,24 @@ impl RemotePolls {
     /// Makes every node check all of its clients. Called when a snapshot has replaced the state.
     pub fn note_all(&self) {
         for poller in self.nodes.lock().values_mut() {
-            poller.news = News::all();
+            poller.updates = Updates::all();
             poller.wake.notify_waiters();
         }
     }
 
     /// Waits for notifications for `node`. The result is empty if a newer poll of the node replaces this poll. `begins` means
     /// that the node may have missed notifications.
-    pub async fn news(&self, node: NodeId, begins: bool) -> News {
+    pub async fn updates(&self, node: NodeId, begins: bool) -> Updates {
         let (turn, wake) = {
             let mut nodes = self.nodes.lock();
             self.is_asked.store(true, Ordering::Release);
             let poller = nodes.entry(node).or_insert_with(|| Poller {
-                news: News::all(),
+                updates: Updates::all(),
                 turn: 0,
                 wake: Arc::default(),
             });
             if begins {
-                poller.news = News::all();
+                poller.updates = Updates::all();
             }
             poller.turn += 1;
             poller.wake.notify_waiters();
@@ -107,10 +107,10 @@ impl RemotePolls {
             let woken = wake.notified();
             if let Some(poller) = self.nodes.lock().get_mut(&node) {
                 if poller.turn != turn {
-                    return News::default();
+                    return Updates::default();
                 }
-                if !poller.news.is_empty() {
-                    return std::mem::take(&mut poller.news);
+                if !poller.updates.is_empty() {
+                    return std::mem::take(&mut poller.updates);
                 }
             }
             woken.await;
@@ -134,41 +134,50 @@ mod tests {
     fn a_poll_reports_each_client_once_or_all_after_a_possible_gap() {
         let polls = RemotePolls::default();
         assert!(!polls.is_asked());
-        let first = polls.news(NODE, false).now_or_never();
-        assert_eq!(first, Some(News::all()), "the node is new");
-        let mut waiting = Box::pin(polls.news(NODE, false));
+        let first = polls.updates(NODE, false).now_or_never();
+        assert_eq!(first, Some(Updates::all()), "the node is new");
+        let mut waiting = Box::pin(polls.updates(NODE, false));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         polls.note([(NodeId(8), client("b")), (NODE, client("a"))].into_iter());
-        let news = waiting.as_mut().now_or_never();
-        assert_eq!(news.map(|news| news.clients), Some([client("a")].into()));
-        assert_eq!(polls.news(NODE, false).now_or_never(), None);
-        assert_eq!(polls.news(NODE, true).now_or_never(), Some(News::all()));
+        let updates = waiting.as_mut().now_or_never();
+        assert_eq!(
+            updates.map(|updates| updates.clients),
+            Some([client("a")].into())
+        );
+        assert_eq!(polls.updates(NODE, false).now_or_never(), None);
+        assert_eq!(
+            polls.updates(NODE, true).now_or_never(),
+            Some(Updates::all())
+        );
     }
 
     #[test]
     fn a_superseded_poll_consumes_no_notifications() {
         let polls = RemotePolls::default();
-        let _ = polls.news(NODE, false).now_or_never();
-        let mut former = Box::pin(polls.news(NODE, false));
+        let _ = polls.updates(NODE, false).now_or_never();
+        let mut former = Box::pin(polls.updates(NODE, false));
         assert_eq!(former.as_mut().now_or_never(), None);
-        let mut latter = Box::pin(polls.news(NODE, false));
+        let mut latter = Box::pin(polls.updates(NODE, false));
         assert_eq!(latter.as_mut().now_or_never(), None);
         polls.note([(NODE, client("a"))].into_iter());
-        assert_eq!(former.as_mut().now_or_never(), Some(News::default()));
+        assert_eq!(former.as_mut().now_or_never(), Some(Updates::default()));
         assert!(
             latter
                 .as_mut()
                 .now_or_never()
-                .is_some_and(|news| news.clients.len() == 1)
+                .is_some_and(|updates| updates.clients.len() == 1)
         );
     }
 
     #[test]
     fn notifications_are_bounded() {
         let polls = RemotePolls::default();
-        let _ = polls.news(NODE, false).now_or_never();
+        let _ = polls.updates(NODE, false).now_or_never();
         let clients = (0..=CLIENTS_MAX).map(|n| (NODE, client(&n.to_string())));
         polls.note(clients);
-        assert_eq!(polls.news(NODE, false).now_or_never(), Some(News::all()));
+        assert_eq!(
+            polls.updates(NODE, false).now_or_never(),
+            Some(Updates::all())
+        );
     }
 }

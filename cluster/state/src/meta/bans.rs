@@ -75,7 +75,7 @@ impl Bans {
     }
 
     /// Tells whether all these bans can be added, in this order. Their targets must differ.
-    pub fn has_room_for<'a>(&self, mut bans: impl Iterator<Item = &'a Ban>) -> bool {
+    pub fn has_space_for<'a>(&self, mut bans: impl Iterator<Item = &'a Ban>) -> bool {
         let (mut count, mut bytes) = (self.all.len(), self.bytes);
         bans.all(|ban| {
             let former = self.all.get(&ban.target);
@@ -88,7 +88,7 @@ impl Bans {
     /// Adds or replaces a ban if there is capacity. Returns the encoded [`BanReply`].
     pub(super) fn handle_add(&mut self, add: AddBan, now_ms: u64) -> Result<Bytes, String> {
         let ban = Ban::starting(add, now_ms)?;
-        if !self.has_room_for(std::iter::once(&ban)) {
+        if !self.has_space_for(std::iter::once(&ban)) {
             return Ok(reply(None));
         }
         let reply = reply(Some(&ban));
@@ -227,9 +227,9 @@ mod tests {
             assert!((0..count).all(&mut add));
             assert!(!add(count) && add(0));
             let mut target = Bans::default();
-            assert!(target.has_room_for(bans.all.values()));
+            assert!(target.has_space_for(bans.all.values()));
             self::add(&mut target, &client("own"), 0);
-            assert!(!target.has_room_for(bans.all.values()));
+            assert!(!target.has_space_for(bans.all.values()));
         }
     }
 }

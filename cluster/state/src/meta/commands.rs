@@ -53,8 +53,8 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {
             FeatureLevel::ZONES
         }
-        Command::SetClientsRoom(_) => FeatureLevel::SHARED_QUOTAS,
-        Command::SetRetainedRoom(_) => FeatureLevel::EXACT_QUEUES,
+        Command::SetClientsBudget(_) => FeatureLevel::SHARED_QUOTAS,
+        Command::SetRetainedBudget(_) => FeatureLevel::EXACT_QUEUES,
     }
 }
 

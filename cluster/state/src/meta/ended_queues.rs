@@ -10,7 +10,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{EndedQueueRecord, Wants};
 
-use super::shares::Keeper;
+use super::shares::QueueRoute;
 use super::state::MetaState;
 
 /// Room for a few thousand queues. Their lanes end within seconds.
@@ -26,14 +26,14 @@ pub(super) struct EndedQueues {
 
 impl MetaState {
     /// Sets or withdraws the route to the queue of a share, unless that is outdated. Returns `true` if the route changed.
-    pub(super) fn set_queue_route(&mut self, share: &SubscriptionFilter, new: Keeper) -> bool {
+    pub(super) fn set_queue_route(&mut self, share: &SubscriptionFilter, new: QueueRoute) -> bool {
         let Some(name) = &share.share else {
             return false;
         };
         if new.wants != Wants::Nothing && self.ended_queues.contains(share, new.version) {
             return false;
         }
-        let known = self.routes.keeper(name, &share.filter);
+        let known = self.routes.queue_route(name, &share.filter);
         let ended = match new.wants {
             Wants::Nothing => Some((new.version, known.filter(|one| one.version <= new.version))),
             // The route of the next queue may come before the withdrawal.
@@ -45,7 +45,7 @@ impl MetaState {
             self.ended_queues
                 .insert(share, version, route, self.time_ms);
         }
-        self.routes.set_keeper(name, &share.filter, new)
+        self.routes.set_queue_route(name, &share.filter, new)
     }
 
     /// The state time at which the last queue of a share ended, or 0.
@@ -56,7 +56,7 @@ impl MetaState {
     /// The other groups that took a publisher's messages for a share, when its queue had another number of lanes.
     pub fn former_lanes(&self, share: &SubscriptionFilter, publisher: &[u8]) -> BTreeSet<GroupId> {
         let name = share.share.as_ref();
-        let Some(route) = name.and_then(|name| self.routes.keeper(name, &share.filter)) else {
+        let Some(route) = name.and_then(|name| self.routes.queue_route(name, &share.filter)) else {
             return BTreeSet::new();
         };
         let counts = self.ended_queues.find(share).map(|one| &one.lanes);
@@ -75,7 +75,7 @@ impl EndedQueues {
         &mut self,
         share: &SubscriptionFilter,
         version: u64,
-        route: Option<Keeper>,
+        route: Option<QueueRoute>,
         now_ms: u64,
     ) {
         let share = Bytes::from(share.to_string());

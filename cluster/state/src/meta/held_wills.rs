@@ -13,8 +13,8 @@ impl MetaState {
         ended_index > 0
             && self.retained.tree().get(topic).is_some_and(|stored| {
                 // The connection's own message may be committed after its end. Another held will is late, not newer.
-                let is_news = stored.publisher() != client && !stored.is_held_will();
-                is_news && stored.index() > ended_index
+                let is_new = stored.publisher() != client && !stored.is_held_will();
+                is_new && stored.index() > ended_index
             })
     }
 

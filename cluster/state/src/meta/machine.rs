@@ -97,7 +97,7 @@ pub struct MetaMachine {
 struct ShareChanges {
     /// `None` if any share may have changed, for example after more than [`SHARE_CHANGES_MAX`] changes.
     changed: Mutex<Option<Vec<SubscriptionFilter>>>,
-    news: Notify,
+    updates: Notify,
 }
 
 /// Above this number, changes are not reported individually.
@@ -163,7 +163,7 @@ impl MetaMachine {
 
     /// Waits for shared subscriptions that gained or lost a queue in a session group. Cancel safe. Supports only one caller.
     pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
-        self.share_changes.news.notified().await;
+        self.share_changes.updates.notified().await;
         let changed = self.share_changes.changed.lock().replace(Vec::new());
         changed.unwrap_or_else(|| {
             let mut all = Vec::new();
@@ -206,7 +206,7 @@ impl MetaMachine {
             }
             changed.take_if(|known| known.len() > SHARE_CHANGES_MAX);
             drop(changed);
-            self.share_changes.news.notify_one();
+            self.share_changes.updates.notify_one();
         }
         for filter in &effects.routes {
             self.epochs.touch(filter);
@@ -263,7 +263,7 @@ impl Machine for MetaMachine {
         // Drop the old state outside the lock, because it may be large.
         drop(former);
         *self.share_changes.changed.lock() = None;
-        self.share_changes.news.notify_one();
+        self.share_changes.updates.notify_one();
         self.publish(&Effects {
             membership: true,
             all_routes: true,

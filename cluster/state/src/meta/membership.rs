@@ -57,11 +57,11 @@ impl MetaState {
         }
     }
 
-    pub(super) fn set_clients_room(&mut self, id: NodeId, room: Option<Limits>) {
+    pub(super) fn set_clients_budget(&mut self, id: NodeId, budget: Option<Limits>) {
         if self.level >= FeatureLevel::SHARED_QUOTAS
             && let Some(member) = self.members.get_mut(&id)
         {
-            member.clients_room = room;
+            member.clients_budget = budget;
         }
     }
 

@@ -7,7 +7,7 @@ use flotte_proto::{Member, Wants};
 
 use super::machine::MetaMachine;
 use super::placement::ReplicaSet;
-use super::shares::Keeper;
+use super::shares::QueueRoute;
 
 impl MetaMachine {
     /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages, bans of
@@ -59,7 +59,7 @@ impl MetaMachine {
                 continue;
             }
             let routes = &mut state.routes;
-            let keeper = Keeper {
+            let queue_route = QueueRoute {
                 lanes: Lanes { home: group, count },
                 wants,
                 version: index,
@@ -67,7 +67,7 @@ impl MetaMachine {
             };
             match &share {
                 None => routes.set_group(&filter, group, wants, index, index),
-                Some(name) => routes.set_keeper(name, &filter, keeper),
+                Some(name) => routes.set_queue_route(name, &filter, queue_route),
             };
         }
     }

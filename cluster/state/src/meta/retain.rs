@@ -12,7 +12,7 @@ use prost::Message;
 use super::commands::parse_topic;
 use super::mixed_topics::MixedTopics;
 use super::retained::{Retained, RetainedLimits};
-use super::retained_room::retained_memory;
+use super::retained_budget::retained_memory;
 use super::state::MetaState;
 
 impl MetaState {
@@ -62,12 +62,12 @@ impl MetaState {
             bytes_max: begin.bytes_max,
         };
         let limits = limits.besides(self.assemblies.bytes());
-        // A restore compares the whole backup with the room, and an operator may overrule that.
+        // A restore compares the whole backup with the budget, and an operator may overrule that.
         let memory = retained_memory(begin.bytes, 0);
-        let has_room = self.is_restoring() || self.lacking_room(&topic, memory).is_none();
+        let has_space = self.is_restoring() || self.lacking_budget(&topic, memory).is_none();
         let is_within = self.only_replaces(&topic, begin.bytes)
             || self.retained.has_capacity(&topic, begin.bytes, limits);
-        Ok(has_room && is_within || self.is_update(&topic, begin.bytes, limits))
+        Ok(has_space && is_within || self.is_update(&topic, begin.bytes, limits))
     }
 
     pub(super) fn retain(&mut self, from: NodeRef, mut retain: Retain) -> Result<Bytes, String> {
@@ -142,10 +142,10 @@ impl MetaState {
         let is_update = retained
             .as_ref()
             .is_some_and(|one| self.is_update(topic, one.bytes(), limits));
-        let has_room = |retained: &Retained| {
-            is_update || self.lacking_room(topic, retained.memory()).is_none()
+        let has_space = |retained: &Retained| {
+            is_update || self.lacking_budget(topic, retained.memory()).is_none()
         };
-        let Some(retained) = retained.filter(has_room) else {
+        let Some(retained) = retained.filter(has_space) else {
             return self.refuse_retained(topic, retain);
         };
         if is_update || self.only_replaces(topic, retained.bytes()) {

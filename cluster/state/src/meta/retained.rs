@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotte_mqtt::topic::{NameTree, Named, TopicName};
 use flotte_proto::{RetainedMessage, RetainedUsage};
 
-use super::retained_room::retained_memory;
+use super::retained_budget::retained_memory;
 use crate::assemblies::PART_BYTES;
 
 /// A retained message in one allocation that readers share. A large payload has a second allocation.

@@ -7,7 +7,7 @@ use flotte_proto::{SetGroupRoute, SetRoute, SetShare};
 
 use super::node_wants::NodeWants;
 use super::routes::{parse_filter, parse_share_name};
-use super::shares::{Keeper, ShareMembers};
+use super::shares::{QueueRoute, ShareMembers};
 use super::state::{Effects, MetaState};
 
 impl MetaState {
@@ -33,8 +33,8 @@ impl MetaState {
         route: SetGroupRoute,
         effects: &mut Effects,
     ) -> Result<Bytes, String> {
-        let keeper = Keeper::of(&route, self.index);
-        let Keeper { wants, version, .. } = keeper;
+        let queue_route = QueueRoute::of(&route, self.index);
+        let QueueRoute { wants, version, .. } = queue_route;
         let filter = parse_filter(route.filter)?;
         let group = GroupId(route.group);
         let Some(name) = route.share else {
@@ -50,7 +50,7 @@ impl MetaState {
             share: Some(parse_share_name(name)?),
             filter,
         };
-        if self.set_queue_route(&share, keeper) {
+        if self.set_queue_route(&share, queue_route) {
             effects.routes.push(share.filter.clone());
             effects.share_changes.push(share);
         }

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use super::filter_routes::{FilterRoutes, GroupRoute, NodeRoute, RouteLists};
 use super::node_counts::NodeCounts;
 use super::node_wants::NodeWants;
-use super::shares::{Keeper, ShareMembers, ShareTarget, Shares};
+use super::shares::{QueueRoute, ShareMembers, ShareTarget, Shares};
 
 /// The destinations of a message on a topic.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -180,15 +180,20 @@ impl Routes {
 
     /// Sets or withdraws the route to a shared subscription's queue, unless that is outdated. Returns `true` if the route
     /// changed.
-    pub fn set_keeper(&mut self, name: &ShareName, filter: &TopicFilter, keeper: Keeper) -> bool {
-        let change = self.change_shares(filter, |all| all.set_keeper(name, keeper));
+    pub fn set_queue_route(
+        &mut self,
+        name: &ShareName,
+        filter: &TopicFilter,
+        queue_route: QueueRoute,
+    ) -> bool {
+        let change = self.change_shares(filter, |all| all.set_queue_route(name, queue_route));
         self.count_group = self.count_group.saturating_add_signed(change.unwrap_or(0));
         change.is_some()
     }
 
     /// Returns the route to a shared subscription's queue.
-    pub fn keeper(&self, name: &ShareName, filter: &TopicFilter) -> Option<Keeper> {
-        self.tree.get(filter)?.shares()?.keeper(name)
+    pub fn queue_route(&self, name: &ShareName, filter: &TopicFilter) -> Option<QueueRoute> {
+        self.tree.get(filter)?.shares()?.queue_route(name)
     }
 
     /// Visits all shared subscriptions that have a queue in a session group.
@@ -332,10 +337,10 @@ impl Routes {
                         count: route.lanes,
                     };
                     let (version, index) = (route.version, route.index);
-                    self.set_keeper(
+                    self.set_queue_route(
                         &name,
                         &filter,
-                        Keeper {
+                        QueueRoute {
                             lanes,
                             wants,
                             version,
@@ -429,13 +434,16 @@ impl FilterRoutes {
             version: route.version,
             index: route.index,
         });
-        let keepers = self.shares().into_iter().flat_map(Shares::keeper_records);
+        let queue_routes = self
+            .shares()
+            .into_iter()
+            .flat_map(Shares::queue_route_records);
         let shares = self.shares().into_iter().flat_map(Shares::node_records);
         RouteRecord {
             filter: Bytes::copy_from_slice(filter.as_bytes()),
             nodes: nodes.collect(),
             shares: shares.collect(),
-            groups: groups.chain(keepers).collect(),
+            groups: groups.chain(queue_routes).collect(),
         }
     }
 }

@@ -47,7 +47,7 @@ pub struct ShareTarget {
     /// Nodes with members, sorted.
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
     /// The route to the queue, which delivers QoS 1 and 2 to the members.
-    pub keeper: Option<Keeper>,
+    pub queue_route: Option<QueueRoute>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +59,7 @@ struct NodeShare {
 
 /// The route to the session groups that hold the queue of a shared subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keeper {
+pub struct QueueRoute {
     pub lanes: Lanes,
     pub wants: Wants,
     /// The log index of the home group on which the route is based.
@@ -68,7 +68,7 @@ pub struct Keeper {
     pub index: u64,
 }
 
-impl Keeper {
+impl QueueRoute {
     /// The route that a command sets at this meta index.
     pub(super) fn of(route: &SetGroupRoute, index: u64) -> Self {
         let (home, count) = (GroupId(route.group), route.lanes);
@@ -90,7 +90,7 @@ impl Keeper {
 #[derive(Debug, Default, Clone)]
 struct Share {
     nodes: BTreeMap<NodeId, NodeShare>,
-    keeper: Option<Keeper>,
+    queue_route: Option<QueueRoute>,
 }
 
 /// The shared subscriptions of one filter; never empty.
@@ -147,32 +147,32 @@ impl Shares {
 
     /// Sets or withdraws the route to the session group that holds the queue. Returns the change in the number of such routes, or
     /// `None` if the request is outdated and changes nothing.
-    pub fn set_keeper(&mut self, name: &ShareName, new: Keeper) -> Option<isize> {
-        let Keeper { wants, version, .. } = new;
+    pub fn set_queue_route(&mut self, name: &ShareName, new: QueueRoute) -> Option<isize> {
+        let QueueRoute { wants, version, .. } = new;
         let share = self.all.entry(name.clone()).or_default();
-        let known = share.keeper;
+        let known = share.queue_route;
         let is_older = match wants {
             // A withdrawal covers only the routes up to its own version.
             Wants::Nothing => known.is_none_or(|known| known.version > version),
             _ => known.is_some_and(|known| known.version >= version),
         };
         if !is_older {
-            share.keeper = (wants != Wants::Nothing).then_some(new);
+            share.queue_route = (wants != Wants::Nothing).then_some(new);
         }
-        let change = isize::from(share.keeper.is_some()) - isize::from(known.is_some());
+        let change = isize::from(share.queue_route.is_some()) - isize::from(known.is_some());
         self.prune();
         (!is_older).then_some(change)
     }
 
     /// Returns the route to a queue.
-    pub fn keeper(&self, name: &ShareName) -> Option<Keeper> {
-        self.all.get(name)?.keeper
+    pub fn queue_route(&self, name: &ShareName) -> Option<QueueRoute> {
+        self.all.get(name)?.queue_route
     }
 
     /// The shares that have a queue, each with its session groups.
     pub fn durable(&self) -> impl Iterator<Item = (&ShareName, Lanes)> {
         let durable = self.all.iter();
-        durable.filter_map(|(name, share)| Some((name, share.keeper?.lanes)))
+        durable.filter_map(|(name, share)| Some((name, share.queue_route?.lanes)))
     }
 
     /// The members on exactly this incarnation of a node, and the meta index that set them.
@@ -191,7 +191,7 @@ impl Shares {
             group: name.clone(),
             filter: self.filter.clone(),
             members: share.members(),
-            keeper: share.keeper,
+            queue_route: share.queue_route,
         })
     }
 
@@ -208,23 +208,23 @@ impl Shares {
         })
     }
 
-    pub fn keeper_records(&self) -> impl Iterator<Item = GroupRouteRecord> {
+    pub fn queue_route_records(&self) -> impl Iterator<Item = GroupRouteRecord> {
         self.all.iter().filter_map(|(name, share)| {
-            let keeper = share.keeper?;
+            let queue_route = share.queue_route?;
             Some(GroupRouteRecord {
-                group: keeper.lanes.home.0,
-                lanes: keeper.lanes.count,
+                group: queue_route.lanes.home.0,
+                lanes: queue_route.lanes.count,
                 share: Some(bytes_of(name)),
-                wants: keeper.wants.into(),
-                version: keeper.version,
-                index: keeper.index,
+                wants: queue_route.wants.into(),
+                version: queue_route.version,
+                index: queue_route.index,
             })
         })
     }
 
     fn prune(&mut self) {
         self.all
-            .retain(|_, share| !share.nodes.is_empty() || share.keeper.is_some());
+            .retain(|_, share| !share.nodes.is_empty() || share.queue_route.is_some());
     }
 }
 

@@ -208,8 +208,8 @@ impl MetaState {
             C::Retain(retain) => return self.retain(from, retain),
             C::RetainPart(part) => return self.retain_part(from, part),
             C::ChangeDeviceTopics(change) => return Ok(self.change_device_topics(&change, effects)),
-            C::SetRetainedRoom(room) => self.set_retained_room(from.node, room.bytes),
-            C::SetClientsRoom(set) => self.set_clients_room(from.node, set.room),
+            C::SetRetainedBudget(budget) => self.set_retained_budget(from.node, budget.bytes),
+            C::SetClientsBudget(set) => self.set_clients_budget(from.node, set.budget),
             C::Restore(restore) => return Ok(self.load(from.node, restore).encode_to_vec().into()),
             C::AddBan(add) => {
                 effects.bans = true;
@@ -246,8 +246,8 @@ impl MetaState {
             (member.process, member.down_after_ms) = (up.process, up.down_after_ms);
         }
         self.raise_level();
-        self.set_retained_room(from.node, up.retained_room);
-        self.set_clients_room(from.node, up.clients_room);
+        self.set_retained_budget(from.node, up.retained_budget);
+        self.set_clients_budget(from.node, up.clients_budget);
         if !up.keeps_zone {
             self.set_zone(from.node, up.zone);
         }

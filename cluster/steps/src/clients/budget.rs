@@ -83,21 +83,21 @@ impl Budget {
     }
 
     /// The set or derived limits.
-    pub fn room(&self) -> Limits {
+    pub fn available(&self) -> Limits {
         Limits {
             memory_bytes: self.set.memory_bytes.unwrap_or(self.derived.memory_bytes),
             disk_bytes: self.set.disk_bytes.unwrap_or(self.derived.disk_bytes),
         }
     }
 
-    /// The limits beyond which queues drop messages: the room, or what was loaded if that is more.
+    /// The limits beyond which queues drop messages: the budget, or what was loaded if that is more.
     pub fn limits(&self) -> Limits {
-        let room = self.room();
+        let headroom = self.available();
         Limits {
-            memory_bytes: room.memory_bytes.max(self.loaded.memory_bytes),
+            memory_bytes: headroom.memory_bytes.max(self.loaded.memory_bytes),
             disk_bytes: match self.set.disk_bytes {
                 None if self.is_disk_taken => u64::MAX,
-                _ => room.disk_bytes.max(self.loaded.disk_bytes),
+                _ => headroom.disk_bytes.max(self.loaded.disk_bytes),
             },
         }
     }
@@ -171,7 +171,7 @@ impl Budget {
         let held = reading.held.memory_bytes;
         let others = self.others.handle_usage(memory, held);
         let least = (memory.high_water / 16).max(MEMORY_BYTES_MIN);
-        // A refusal of clients ends at 90 % of the mark, so the backlogs must stay below that.
+        // A refusal of clients ends at 90 % of the high-water mark, so the backlogs must stay below that.
         let line = memory.high_water / 8 * 7;
         let own = line.saturating_sub(others).max(least);
         let shared = (memory.obtainable / 10 * 9).saturating_sub(others) as f64;
@@ -229,7 +229,7 @@ impl Others {
 mod tests {
     use super::*;
 
-    /// A node whose mark is 128 MiB. All figures are MiB and seconds.
+    /// A node whose high-water mark is 128 MiB. All figures are MiB and seconds.
     struct Rig {
         budget: Budget,
         began: Instant,

@@ -63,8 +63,9 @@ pub fn group_route(
     let Some(share) = &filter.share else {
         return routes.index_serving(&filter.filter, group, &wants);
     };
-    let keeper = routes.keeper(share, &filter.filter)?;
-    (keeper.lanes.home == group && keeper.version >= wants.version).then_some(keeper.index)
+    let queue_route = routes.queue_route(share, &filter.filter)?;
+    (queue_route.lanes.home == group && queue_route.version >= wants.version)
+        .then_some(queue_route.index)
 }
 
 fn encode(filter: &SubscriptionFilter) -> (Option<Bytes>, Bytes) {

@@ -44,7 +44,7 @@ pub struct Capacity {
     pub promised: Need,
     pub memory: Option<Memory>,
     /// The sessions and wills that the node can take before the cluster refuses new ones.
-    pub clients_room: Usage,
+    pub clients_budget: Usage,
 }
 
 /// The bytes that a node lacks.
@@ -99,7 +99,7 @@ impl Capacity {
     /// The capacity that this node gives to a move of a group of this size.
     pub fn for_move(self, cause: Cause, size: &GroupSize) -> Self {
         let for_any_clients = Self {
-            clients_room: Usage::MAX,
+            clients_budget: Usage::MAX,
             ..self
         };
         match cause {
@@ -127,8 +127,8 @@ impl Capacity {
         let lower = |limit: &mut u64| *limit -= *limit / 5;
         lower(&mut self.limits.memory_bytes);
         lower(&mut self.limits.disk_bytes);
-        lower(&mut self.clients_room.sessions);
-        lower(&mut self.clients_room.bytes);
+        lower(&mut self.clients_budget.sessions);
+        lower(&mut self.clients_budget.bytes);
         if let Some(memory) = &mut self.memory {
             lower(&mut memory.high_water);
         }
@@ -154,15 +154,15 @@ impl Capacity {
         }
         let Need { backlog, clients } = need.and(self.promised);
         let for_queues = self.held.memory_bytes + backlog.memory_bytes;
-        let above_mark = self.memory.map_or(0, |memory| {
+        let above_high_water = self.memory.map_or(0, |memory| {
             let used = memory.used + backlog.memory_bytes + memory_of(clients);
             used.saturating_sub(memory.high_water.min(memory.obtainable))
         });
         let on_disk = self.held.disk_bytes + backlog.disk_bytes;
         let above_limit = for_queues.saturating_sub(self.limits.memory_bytes);
-        let above_room = memory_of(clients.without(self.clients_room));
+        let above_budget = memory_of(clients.without(self.clients_budget));
         Lack {
-            memory_bytes: above_mark.max(above_limit).max(above_room),
+            memory_bytes: above_high_water.max(above_limit).max(above_budget),
             disk_bytes: on_disk.saturating_sub(self.limits.disk_bytes),
         }
     }
@@ -200,7 +200,7 @@ mod tests {
                 high_water: 96 * MIB,
                 obtainable: 128 * MIB,
             }),
-            clients_room: Usage::MAX,
+            clients_budget: Usage::MAX,
         }
     }
 
@@ -264,7 +264,7 @@ mod tests {
 
         let sessions = |sessions| Usage { sessions, bytes: 0 };
         let (mut capacity, mut group) = (capacity(0), size(0, 0));
-        capacity.clients_room = sessions(5 << 10);
+        capacity.clients_budget = sessions(5 << 10);
         group.usage = Some(sessions(7 << 10).into());
         let lacks = |cause| lacking(capacity.for_move(cause, &group), group);
         assert_eq!(

@@ -100,13 +100,13 @@ pub fn withdrawal_of_lanes(
     reply: &JoinShareReply,
     routes: &Routes,
 ) -> Option<Command> {
-    let keeper = routes.keeper(filter.share.as_ref()?, &filter.filter)?;
+    let queue_route = routes.queue_route(filter.share.as_ref()?, &filter.filter)?;
     let nothing = GroupWants {
         wants: Wants::Nothing.into(),
         version: reply.ended_below.checked_sub(1)?,
         lanes: 0,
     };
-    (keeper.lanes.count > 0).then(|| set_group_route(filter, keeper.lanes.home, nothing))
+    (queue_route.lanes.count > 0).then(|| set_group_route(filter, queue_route.lanes.home, nothing))
 }
 
 /// Returns a member's copies from number `from` on. `joined` is the log index of its first join. An older state may still show a

@@ -1,4 +1,4 @@
-//! The steps of a node that reads durable sessions from a replica on another node. The node long-polls each group for news, and
+//! The steps of a node that reads durable sessions from a replica on another node. The node long-polls each group for updates, and
 //! fetches pages for each connection.
 
 use std::io;
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::{QueuedCopy, Stored};
-use flotte_proto::{NewsAsked, ReadCopy, SessionsResponse};
+use flotte_proto::{ReadCopy, SessionsResponse, UpdatesAsked};
 
 use super::payloads::Payloads;
 use crate::lease::expires_at_ms;
 
-/// A long poll for news gets an empty response after this time, so the caller knows that this node is alive.
-pub const NEWS_EVERY: Duration = Duration::from_secs(5);
+/// A long poll for updates gets an empty response after this time, so the caller knows that this node is alive.
+pub const UPDATES_EVERY: Duration = Duration::from_secs(5);
 /// How long the replica may take to apply the index that the caller has seen.
 pub const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// The timeout for an answer, added to the time that the callee may wait.
@@ -30,7 +30,7 @@ pub struct Source {
     current: Option<NodeId>,
     /// The node that answered the last poll. `None` while a poll is in flight, or if it got no answer.
     polled: Option<NodeId>,
-    /// The highest group index received with news.
+    /// The highest group index received with updates.
     seen: u64,
 }
 
@@ -48,21 +48,21 @@ impl Source {
         }
     }
 
-    /// The request of the next poll. A replica reports news only once. So all connections must read again, unless the same
+    /// The request of the next poll. A replica reports updates only once. So all connections must read again, unless the same
     /// replica answered the previous poll.
-    pub fn begin_poll(&mut self, to: NodeId) -> NewsAsked {
+    pub fn begin_poll(&mut self, to: NodeId) -> UpdatesAsked {
         let begins = self.polled.take() != Some(to);
-        NewsAsked { begins }
+        UpdatesAsked { begins }
     }
 
     /// Records the answer to a poll. Call it before the connections are notified.
-    pub fn handle_news(&mut self, from: NodeId, index: u64) {
+    pub fn handle_updates(&mut self, from: NodeId, index: u64) {
         self.polled = Some(from);
         self.seen = self.seen.max(index);
     }
 
     /// The index that a replica must have applied to serve a connection whose Open has the index `opened`. A page that is older
-    /// than the news would lack their messages.
+    /// than the updates would lack their messages.
     pub fn page_index(&self, opened: u64) -> u64 {
         opened.max(self.seen)
     }
@@ -76,7 +76,7 @@ fn next_replica(me: NodeId, former: Option<NodeId>, mut replicas: Vec<NodeId>) -
     replicas.get(at % replicas.len().max(1)).copied()
 }
 
-/// The pages of one connection. Each `notifications` counts how often the connection has been notified of news.
+/// The pages of one connection. Each `notifications` counts how often the connection has been notified of updates.
 #[derive(Debug, Default)]
 pub struct Reading {
     /// Copies that were fetched but not consumed yet. At most one page.
@@ -111,10 +111,10 @@ impl Rest {
 /// The result of a fetch.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fetched {
-    /// The page is empty, but news came meanwhile. Fetch again.
+    /// The page is empty, but updates came meanwhile. Fetch again.
     Outdated,
     Nothing,
-    /// Wake the connection. That is no news.
+    /// Wake the connection. That is not an update.
     Copies,
 }
 
@@ -124,7 +124,7 @@ impl Reading {
         &self.copies
     }
 
-    /// Tells whether the last fetch found the end of the queue, and no news came since.
+    /// Tells whether the last fetch found the end of the queue, and no updates came since.
     pub fn has_ended(&self, notifications: u64) -> bool {
         self.dry_since == Some(notifications) && !self.is_held_back
     }

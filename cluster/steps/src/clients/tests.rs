@@ -127,17 +127,17 @@ fn a_will_waits_for_the_previous_owner_until_it_is_gone_or_late() {
 fn a_poll_asks_for_all_clients_unless_its_replica_answered_the_previous_one() {
     let (mut source, one, other) = (Source::default(), NodeId(1), NodeId(2));
     assert!(source.begin_poll(one).begins);
-    source.handle_news(one, 5);
+    source.handle_updates(one, 5);
     assert!(!source.begin_poll(one).begins);
     assert!(source.begin_poll(one).begins, "the last poll was cancelled");
-    source.handle_news(one, 7);
+    source.handle_updates(one, 7);
     assert!(source.begin_poll(other).begins);
 }
 
 #[test]
 fn a_page_is_not_older_than_the_news_of_any_replica() {
     let mut source = Source::default();
-    source.handle_news(NodeId(1), 7);
-    source.handle_news(NodeId(2), 5);
+    source.handle_updates(NodeId(1), 7);
+    source.handle_updates(NodeId(2), 5);
     assert_eq!((source.page_index(3), source.page_index(9)), (7, 9));
 }

@@ -103,14 +103,14 @@ impl Usages {
     /// The memory that `group` may take: the least that any of its nodes has left beside its other replicas. `None` without a limit.
     pub fn memory_max(&self, group: GroupId, meta: &MetaState) -> Option<u64> {
         let left = |node: &NodeId| {
-            let room = meta.members().get(node)?.retained_room;
+            let headroom = meta.members().get(node)?.retained_budget;
             let others = meta.placement().iter();
             let others = others.filter(|(id, set)| **id != group && set.members.contains(node));
             let used: u64 = others
                 .filter_map(|(id, _)| self.0.get(id))
                 .map(|known| known.expected().memory)
                 .sum();
-            (room > 0).then(|| room.saturating_sub(used))
+            (headroom > 0).then(|| headroom.saturating_sub(used))
         };
         let Some(set) = meta.placement().get(&group) else {
             return meta.members().keys().filter_map(left).min();

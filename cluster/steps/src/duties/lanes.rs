@@ -14,8 +14,8 @@ pub fn doubtful(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Byte
     let shares = state.sessions().shares();
     let has_route = |text: &str| {
         let filter = parse_filter(Bytes::copy_from_slice(text.as_bytes())).ok()?;
-        let keeper = routes.keeper(filter.share.as_ref()?, &filter.filter)?;
-        Some(keeper.lanes.count >= group.0)
+        let queue_route = routes.queue_route(filter.share.as_ref()?, &filter.filter)?;
+        Some(queue_route.lanes.count >= group.0)
     };
     let lanes = shares.other_lanes();
     let lanes =
@@ -46,7 +46,7 @@ pub fn stale_routes(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<
 #[cfg(test)]
 mod tests {
     use flotte_cluster_base::lanes::Lanes;
-    use flotte_cluster_state::meta::Keeper;
+    use flotte_cluster_state::meta::QueueRoute;
     use flotte_proto::{JoinShareReply, Wants};
 
     use super::*;
@@ -62,13 +62,13 @@ mod tests {
             home: HOME,
             count: 4,
         };
-        let keeper = Keeper {
+        let queue_route = QueueRoute {
             lanes,
             wants,
             version,
             index: 1,
         };
-        routes.set_keeper(&filter.share.unwrap(), &filter.filter, keeper)
+        routes.set_queue_route(&filter.share.unwrap(), &filter.filter, queue_route)
     }
 
     #[test]

@@ -20,10 +20,10 @@ pub fn full_groups(me: NodeId, meta: &MetaState, voters: &[NodeId], full: &[u64]
 }
 
 fn is_full(members: &[NodeId], full: &[u64], is_up: impl Fn(NodeId) -> bool) -> bool {
-    let with_room = members
+    let with_headroom = members
         .iter()
         .filter(|id| is_up(**id) && !full.contains(&id.0));
-    members.iter().any(|id| full.contains(&id.0)) && with_room.count() * 2 <= members.len()
+    members.iter().any(|id| full.contains(&id.0)) && with_headroom.count() * 2 <= members.len()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use flotte_proto::{Forward, LinkFrame, Part, Taken};
 
-use super::large::{Item, LargeLane, size};
+use super::large::{Item, LargeQueue, size};
 
 /// How much a link holds before it applies backpressure.
 pub const LIMITS: LinkLimits = LinkLimits {
@@ -60,8 +60,8 @@ pub enum Forwarded {
 pub enum Pushed {
     /// Accepted, and the publisher may continue.
     Accepted,
-    /// QoS 1/2: accepted, but the publisher should wait until this lane has capacity again.
-    Full(Lane),
+    /// QoS 1/2: accepted, but the publisher should wait until the queue of this size class has capacity again.
+    Full(SizeClass),
     /// QoS 0: dropped, because the queue was almost full.
     Dropped,
 }
@@ -79,9 +79,9 @@ pub struct Queued {
     pub unsettled_bytes: usize,
 }
 
-/// The two queues of a link. A full lane pauses only its own publishers.
+/// A link has one queue for each size class. A full queue pauses only its own publishers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lane {
+pub enum SizeClass {
     /// For messages of normal size.
     Main,
     /// For large messages and for later messages of the same publishers.
@@ -109,8 +109,8 @@ pub struct Sender<T> {
     next_sequence: u64,
     /// Total size of `queue` and `unacked`.
     bytes: usize,
-    large: LargeLane<T>,
-    /// For each lane, whether a publisher is waiting for capacity.
+    large: LargeQueue<T>,
+    /// For each queue, whether a publisher is waiting for capacity.
     awaited: [bool; 2],
 }
 
@@ -127,29 +127,29 @@ impl<T: Clone> Sender<T> {
             acked: 0,
             next_sequence: 1,
             bytes: 0,
-            large: LargeLane::new(),
+            large: LargeQueue::new(),
             awaited: [false; 2],
         }
     }
 
     /// Queues a message. A message with a ticket is kept until it is acknowledged. A message without a ticket never pauses its
-    /// publisher. It is dropped when the lane is almost full, to leave capacity for messages with tickets.
+    /// publisher. It is dropped when the queue is almost full, to leave capacity for messages with tickets.
     pub fn push(&mut self, message: Forward, ticket: Option<T>) -> Pushed {
-        let lane = if self.large.claims(&message) {
-            Lane::Large
+        let class = if self.large.claims(&message) {
+            SizeClass::Large
         } else {
-            Lane::Main
+            SizeClass::Main
         };
         let waits = ticket.is_some();
-        if !waits && !self.has_capacity_without_ticket(lane, size(&message)) {
+        if !waits && !self.has_capacity_without_ticket(class, size(&message)) {
             return Pushed::Dropped;
         }
-        match lane {
-            Lane::Main => self.enqueue((message, ticket)),
-            Lane::Large => self.large.push((message, ticket)),
+        match class {
+            SizeClass::Main => self.enqueue((message, ticket)),
+            SizeClass::Large => self.large.push((message, ticket)),
         }
-        if waits && self.is_full(lane) {
-            Pushed::Full(lane)
+        if waits && self.is_full(class) {
+            Pushed::Full(class)
         } else {
             Pushed::Accepted
         }
@@ -160,46 +160,46 @@ impl<T: Clone> Sender<T> {
         self.queue.push_back(item);
     }
 
-    /// Whether the publishers of this lane must wait.
-    pub fn is_full(&self, lane: Lane) -> bool {
-        let (messages, bytes, bytes_max) = self.fill(lane);
+    /// Whether the publishers of this size class must wait.
+    pub fn is_full(&self, class: SizeClass) -> bool {
+        let (messages, bytes, bytes_max) = self.fill(class);
         messages >= self.limits.messages || bytes >= bytes_max
     }
 
-    /// Like [`Sender::is_full`], for a caller that waits if the lane is full. [`Sender::poll_capacity`] reports when there is capacity.
-    pub fn handle_waiting(&mut self, lane: Lane) -> bool {
-        let is_full = self.is_full(lane);
-        self.awaited[lane as usize] |= is_full;
+    /// Like [`Sender::is_full`], for a caller that waits if the queue is full. [`Sender::poll_capacity`] reports new capacity.
+    pub fn handle_waiting(&mut self, class: SizeClass) -> bool {
+        let is_full = self.is_full(class);
+        self.awaited[class as usize] |= is_full;
         is_full
     }
 
-    /// Returns `true` once when an awaited lane has capacity again. Call it after every operation that can free capacity.
+    /// Returns `true` once when an awaited queue has capacity again. Call it after every operation that can free capacity.
     pub fn poll_capacity(&mut self) -> bool {
         let mut has_capacity = false;
-        for lane in [Lane::Main, Lane::Large] {
-            if self.awaited[lane as usize] && !self.is_full(lane) {
-                self.awaited[lane as usize] = false;
+        for class in [SizeClass::Main, SizeClass::Large] {
+            if self.awaited[class as usize] && !self.is_full(class) {
+                self.awaited[class as usize] = false;
                 has_capacity = true;
             }
         }
         has_capacity
     }
 
-    /// A QoS 0 flood must leave capacity for messages with tickets. An empty lane accepts a message of any size.
-    fn has_capacity_without_ticket(&self, lane: Lane, more: usize) -> bool {
-        let (messages, bytes, bytes_max) = self.fill(lane);
+    /// A QoS 0 flood must leave capacity for messages with tickets. An empty queue accepts a message of any size.
+    fn has_capacity_without_ticket(&self, class: SizeClass, more: usize) -> bool {
+        let (messages, bytes, bytes_max) = self.fill(class);
         let almost = |limit: usize| limit - limit / 8;
         messages == 0 || messages < almost(self.limits.messages) && bytes + more < almost(bytes_max)
     }
 
-    /// Returns the message count, the bytes and the byte limit of a lane.
-    fn fill(&self, lane: Lane) -> (usize, usize, usize) {
-        match lane {
-            Lane::Main => {
+    /// Returns the message count, the bytes and the byte limit of a queue.
+    fn fill(&self, class: SizeClass) -> (usize, usize, usize) {
+        match class {
+            SizeClass::Main => {
                 let messages = self.queue.len() + self.unacked.len();
                 (messages, self.bytes, self.limits.bytes)
             }
-            Lane::Large => {
+            SizeClass::Large => {
                 let large = &self.large;
                 (large.len(), large.bytes(), self.limits.large_bytes)
             }
@@ -226,7 +226,7 @@ impl<T: Clone> Sender<T> {
         self.large.has_moved()
     }
 
-    /// Returns one ticket per publisher in the large lane, to report progress. Includes publishers that wait behind others.
+    /// Returns one ticket per publisher in the `LargeQueue`, to report progress. Includes publishers that wait behind others.
     pub fn poll_waiting(&mut self) -> Vec<T> {
         self.large.handle_notified();
         self.large.waiting().cloned().collect()
@@ -497,11 +497,14 @@ mod tests {
         for ticket in 0..3 {
             assert_eq!(sender.push(message("x"), Some(ticket)), Pushed::Accepted);
         }
-        assert_eq!(sender.push(message("x"), Some(3)), Pushed::Full(Lane::Main));
+        assert_eq!(
+            sender.push(message("x"), Some(3)),
+            Pushed::Full(SizeClass::Main)
+        );
         assert_eq!(sender.push(message("x"), None), Pushed::Dropped);
         assert_eq!(
             sender.push(message("x"), Some(4)),
-            Pushed::Full(Lane::Main),
+            Pushed::Full(SizeClass::Main),
             "what was matched is taken"
         );
     }
@@ -516,7 +519,10 @@ mod tests {
         let taken = (0..100).filter(|_| sender.push(message("zero"), None) == Pushed::Accepted);
         assert_eq!(taken.count(), 14);
         assert_eq!(sender.push(message("a"), Some(1)), Pushed::Accepted);
-        assert_eq!(sender.push(message("b"), Some(2)), Pushed::Full(Lane::Main));
+        assert_eq!(
+            sender.push(message("b"), Some(2)),
+            Pushed::Full(SizeClass::Main)
+        );
         let mut sender = Sender::new(LIMITS);
         let large = || Forward {
             payload: vec![0; LIMITS.large_bytes].into(),
@@ -529,7 +535,10 @@ mod tests {
             "any size alone"
         );
         assert_eq!(sender.push(large(), None), Pushed::Dropped);
-        assert_eq!(sender.push(large(), Some(1)), Pushed::Full(Lane::Large));
+        assert_eq!(
+            sender.push(large(), Some(1)),
+            Pushed::Full(SizeClass::Large)
+        );
     }
 
     #[test]
@@ -539,13 +548,13 @@ mod tests {
             sender.push(message("zero"), None);
         }
         sender.push(message("a"), Some(1));
-        assert!(!sender.handle_waiting(Lane::Large));
-        assert!(sender.handle_waiting(Lane::Main));
+        assert!(!sender.handle_waiting(SizeClass::Large));
+        assert!(sender.handle_waiting(SizeClass::Main));
         assert!(!sender.poll_capacity(), "it is full");
         sender.poll_frame();
         assert!(sender.poll_capacity(), "nothing is acknowledged yet");
         assert!(!sender.poll_capacity(), "said once");
-        assert!(!sender.handle_waiting(Lane::Main));
+        assert!(!sender.handle_waiting(SizeClass::Main));
     }
 
     #[test]
@@ -554,7 +563,7 @@ mod tests {
         for ticket in 1..=4 {
             sender.push(message("x"), Some(ticket));
         }
-        assert!(sender.handle_waiting(Lane::Main));
+        assert!(sender.handle_waiting(SizeClass::Main));
         sender.poll_frame();
         assert!(
             !sender.poll_capacity(),

@@ -29,8 +29,8 @@ pub(super) type Item<T> = (Forward, Option<T>);
 /// - Commands: [`push`](Self::push), [`drain`](Self::drain).
 /// - Output: [`poll_part`](Self::poll_part), [`poll_ready`](Self::poll_ready).
 #[derive(Debug)]
-pub(super) struct LargeLane<T> {
-    /// By publisher. Bounded by the lane's backpressure.
+pub(super) struct LargeQueue<T> {
+    /// By publisher. Bounded by the queue's backpressure.
     backlogs: BTreeMap<Bytes, Backlog<T>>,
     /// Publishers whose large message has not begun, in order.
     waiting: VecDeque<Bytes>,
@@ -62,9 +62,9 @@ struct Backlog<T> {
     behind: VecDeque<Item<T>>,
 }
 
-impl<T> LargeLane<T> {
+impl<T> LargeQueue<T> {
     pub(super) fn new() -> Self {
-        LargeLane {
+        LargeQueue {
             backlogs: BTreeMap::new(),
             waiting: VecDeque::new(),
             going: BTreeMap::new(),
@@ -80,7 +80,7 @@ impl<T> LargeLane<T> {
         }
     }
 
-    /// Whether a message must use this lane: it is large, or its publisher still has a large message here.
+    /// Whether a message must use this queue: it is large, or its publisher still has a large message here.
     pub(super) fn claims(&self, message: &Forward) -> bool {
         is_large(message)
             || (!self.backlogs.is_empty() && self.backlogs.contains_key(&message.publisher))
@@ -90,7 +90,7 @@ impl<T> LargeLane<T> {
         self.messages
     }
 
-    /// Total size of the messages in this lane.
+    /// Total size of the messages in this queue.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -113,7 +113,7 @@ impl<T> LargeLane<T> {
         self.moved = false;
     }
 
-    /// Queues a message that this lane [`claims`](Self::claims).
+    /// Adds a message that this queue [`claims`](Self::claims).
     pub(super) fn push(&mut self, item: Item<T>) {
         self.messages += 1;
         self.bytes += size(&item.0);
@@ -152,11 +152,11 @@ impl<T> LargeLane<T> {
 
     /// Handles the peer's acknowledgement of parts. Calls `progressed` with the ticket of each message that made progress.
     pub(super) fn handle_taken(&mut self, taken: &[Taken], mut progressed: impl FnMut(&T)) {
-        for news in taken {
-            let Some(backlog) = backlog_of(&mut self.backlogs, &self.going, news.id) else {
+        for updates in taken {
+            let Some(backlog) = backlog_of(&mut self.backlogs, &self.going, updates.id) else {
                 continue;
             };
-            let has = usize::try_from(news.bytes).unwrap_or(usize::MAX);
+            let has = usize::try_from(updates.bytes).unwrap_or(usize::MAX);
             let has = has.min(backlog.sent);
             if has <= backlog.taken {
                 continue;
@@ -168,7 +168,7 @@ impl<T> LargeLane<T> {
                 progressed(ticket);
             }
             if has == backlog.total {
-                self.finish(news.id);
+                self.finish(updates.id);
             }
         }
         self.begin_waiting();
@@ -186,7 +186,10 @@ impl<T> LargeLane<T> {
     pub(super) fn handle_resumed(&mut self, taken: &[Taken], progressed: impl FnMut(&T)) {
         self.on_their_way = 0;
         self.turns.clear();
-        let known: BTreeMap<u64, u64> = taken.iter().map(|news| (news.id, news.bytes)).collect();
+        let known: BTreeMap<u64, u64> = taken
+            .iter()
+            .map(|updates| (updates.id, updates.bytes))
+            .collect();
         for (id, publisher) in &self.going {
             let Some(backlog) = self.backlogs.get_mut(publisher) else {
                 continue;
@@ -205,7 +208,7 @@ impl<T> LargeLane<T> {
         self.handle_taken(taken, progressed);
     }
 
-    /// Empties the lane and returns all tickets, in no particular order.
+    /// Empties the queue and returns all tickets, in no particular order.
     pub(super) fn drain(&mut self) -> Vec<T> {
         let this = std::mem::replace(self, Self::new());
         let backlogs = this.backlogs.into_values();
@@ -326,7 +329,7 @@ pub(super) fn size(message: &Forward) -> usize {
 mod tests {
     use flotte_cluster_base::id::{NodeId, NodeRef};
 
-    use super::super::core::{Forwarded, Lane, LinkLimits, Pushed, Sender};
+    use super::super::core::{Forwarded, LinkLimits, Pushed, Sender, SizeClass};
     use super::super::parts::PartError;
     use super::super::receiver::{Arrival, Receiver};
     use super::*;
@@ -612,7 +615,7 @@ mod tests {
         assert_eq!(sender.push(large("p", 1), Some(1)), Pushed::Accepted);
         assert_eq!(
             sender.push(message("q", 2, 1 << 20), Some(2)),
-            Pushed::Full(Lane::Large)
+            Pushed::Full(SizeClass::Large)
         );
         assert_eq!(
             sender.push(large("r", 3), None),
@@ -623,10 +626,10 @@ mod tests {
         assert_eq!(sender.push(small("s", 5), None), Pushed::Accepted);
         assert_eq!(
             sender.push(small("p", 6), Some(6)),
-            Pushed::Full(Lane::Large)
+            Pushed::Full(SizeClass::Large)
         );
         bench.run();
-        assert!(!bench.sender.is_full(Lane::Large));
+        assert!(!bench.sender.is_full(SizeClass::Large));
         assert_eq!(bench.delivered.len(), 5);
     }
 

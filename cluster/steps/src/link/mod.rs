@@ -9,7 +9,7 @@ mod receiver;
 mod settlements;
 mod table;
 
-pub use self::core::{Forwarded, LIMITS, Lane, LinkLimits, Pushed, Queued, Sender, bytes_of};
+pub use self::core::{Forwarded, LIMITS, LinkLimits, Pushed, Queued, Sender, SizeClass, bytes_of};
 pub use self::frames::Affected;
 pub use self::inbox::{Caller, Delivered, Inbox};
 pub use self::settlements::Unsettled;

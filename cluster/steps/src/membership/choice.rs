@@ -64,7 +64,7 @@ impl Choice<'_> {
         let mut chosen: Vec<NodeId> = first.into_iter().collect();
         for id in &self.ranked {
             let is_open = chosen.len() < size && !chosen.contains(id);
-            if is_open && has_room(self.layout, &chosen, *id, size) {
+            if is_open && has_space(self.layout, &chosen, *id, size) {
                 chosen.push(*id);
             }
         }
@@ -79,7 +79,7 @@ impl Choice<'_> {
 }
 
 /// Tells whether the zone of node `id` may have one more of a group's `size` voters, beside those among `others`.
-pub(super) fn has_room(layout: &Layout, others: &[NodeId], id: NodeId, size: usize) -> bool {
+pub(super) fn has_space(layout: &Layout, others: &[NodeId], id: NodeId, size: usize) -> bool {
     let zone = layout.zone(id);
     let there = others.iter().filter(|other| layout.zone(**other) == zone);
     there.count() < layout.limit(zone, size)

@@ -9,7 +9,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::{Layout, ReplicaSet, can_take, can_take_group};
 use flotte_proto::Member;
 
-use super::choice::{Choice, Claim, has_majority, has_room, is_up};
+use super::choice::{Choice, Claim, has_majority, has_space, is_up};
 use super::placement::score;
 use super::{Move, place, voter_count};
 
@@ -140,7 +140,7 @@ impl<'a> Planner<'a> {
             for (to, less) in able.copied() {
                 let mut next: Vec<NodeId> = now.iter().copied().filter(|id| *id != from).collect();
                 let is_near = self.layout.zone(from) == self.layout.zone(to);
-                if is_near || has_room(&self.layout, &next, to, now.len()) {
+                if is_near || has_space(&self.layout, &next, to, now.len()) {
                     next.push(to);
                     options.push((Reverse(load - less), score(group, to), group, next));
                 }

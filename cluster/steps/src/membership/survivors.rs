@@ -4,13 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::Mark;
+use flotte_cluster_base::replica::LogPosition;
 
 /// A replica that lacks more entries than this counts as stale. Replicas of running nodes differ by far fewer.
 const STALE_ENTRIES: u64 = 1_000;
 
 /// The last log entry of each group that a node has a replica of.
-pub type LogEnds = BTreeMap<GroupId, Mark>;
+pub type LogEnds = BTreeMap<GroupId, LogPosition>;
 
 /// A member that still runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Survivor {
 /// Sorts the survivors, the best first: the most groups that are not stale, then the fewest missing entries. Equals keep their
 /// order.
 pub fn rank(all: &[(String, LogEnds)]) -> Vec<Survivor> {
-    let lag = |(group, own): (&GroupId, &Mark)| {
+    let lag = |(group, own): (&GroupId, &LogPosition)| {
         let ends = all.iter().filter_map(|(_, ends)| ends.get(group));
         let newest = ends.max_by_key(|end| (end.term, end.index)).unwrap_or(own);
         // The log of a deposed leader may be the longest, but it lacks the entries of later terms.
@@ -57,7 +57,7 @@ mod tests {
         let ends = |indexes: &[u64]| {
             let all = (0..).map(GroupId).zip(indexes.iter().copied());
             let held = all.filter(|(_, index)| *index > 0);
-            held.map(|(group, index)| (group, Mark { index, term: 1 }))
+            held.map(|(group, index)| (group, LogPosition { index, term: 1 }))
                 .collect()
         };
         let all = rank(&[("a".into(), ends(a)), ("b".into(), ends(b))]);
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_later_term_outweighs_a_longer_log() {
-        let ends = |term, index| LogEnds::from([(GroupId(1), Mark { index, term })]);
+        let ends = |term, index| LogEnds::from([(GroupId(1), LogPosition { index, term })]);
         let all = rank(&[
             ("deposed".into(), ends(1, 5_000)),
             ("b".into(), ends(2, 20)),

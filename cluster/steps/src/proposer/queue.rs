@@ -58,7 +58,7 @@ impl std::fmt::Debug for Ticket {
 pub struct Queue {
     state: Mutex<State>,
     /// Notified when the queue gets commands to drain.
-    news: Notify,
+    updates: Notify,
     /// Notified when the queue is no longer full.
     capacity: Notify,
 }
@@ -118,17 +118,17 @@ impl Queue {
         state.is_holding = is_held && had_none_to_drain;
         state.bytes = bytes;
         state.waiting.push_back(waiting);
-        let is_news = had_none_to_drain && !state.is_holding;
+        let is_new = had_none_to_drain && !state.is_holding;
         drop(state);
-        if is_news {
-            self.news.notify_one();
+        if is_new {
+            self.updates.notify_one();
         }
     }
 
     pub fn release(&self) {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_holding) && !state.waiting.is_empty() {
-            self.news.notify_one();
+            self.updates.notify_one();
         }
     }
 
@@ -193,8 +193,8 @@ impl Queue {
     }
 
     /// Resolves when there may be commands to drain. Cancel-safe if the caller drains before each call.
-    pub async fn news(&self) {
-        self.news.notified().await;
+    pub async fn changed(&self) {
+        self.updates.notified().await;
     }
 
     /// Rejects all further commands. Drops the queued tickets, which notifies their callers.

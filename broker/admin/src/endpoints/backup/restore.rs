@@ -243,16 +243,16 @@ fn all_exceeded(backup: &Contents, context: &Context) -> Vec<String> {
         context.shared.cluster().storage_limits(),
     );
     let mut all = exceeded(backup, config);
-    all.extend(exceeded_room(backup, context));
+    all.extend(exceeded_budget(backup, context));
     all.extend(exceeded_sessions(backup, config, storage));
     all
 }
 
 /// Describes the memory for retained messages, if the backup needs more.
-fn exceeded_room(backup: &Contents, context: &Context) -> Option<String> {
-    let (name, room, needed) = context.shared.cluster().lacking_room(backup)?;
+fn exceeded_budget(backup: &Contents, context: &Context) -> Option<String> {
+    let (name, budget, needed) = context.shared.cluster().lacking_budget(backup)?;
     Some(format!(
-        "`limits.memory_high_water` of {name} leaves {room} bytes for retained messages, and the backup needs {needed}"
+        "`limits.memory_high_water` of {name} leaves {budget} bytes for retained messages, and the backup needs {needed}"
     ))
 }
 
@@ -273,9 +273,9 @@ fn exceeded_sessions(backup: &Contents, config: &Config, storage: StorageLimits)
             backup.user_sessions_max,
         ),
     ];
-    all.into_iter().find_map(|(key, set, room, needed)| {
-        (set.is_none() && room < needed)
-            .then(|| format!("`{key}` is {room} by default, and the backup needs {needed}"))
+    all.into_iter().find_map(|(key, set, budget, needed)| {
+        (set.is_none() && budget < needed)
+            .then(|| format!("`{key}` is {budget} by default, and the backup needs {needed}"))
     })
 }
 
@@ -340,8 +340,8 @@ mod tests {
         let storage = StorageLimits {
             all: usage(400),
             user: usage(300),
-            node_room: usage(400),
-            node_room_of_user: usage(300),
+            node_budget: usage(400),
+            node_budget_of_user: usage(300),
         };
         let said = |all, of_user| {
             let mut backup = Contents::default();

@@ -96,7 +96,9 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
         Err(error) => return not_joined(&error),
     };
     let connected = context.shared.registry.all().into_iter();
-    let connected = connected.filter(|session| session.is_durable()).count();
+    let connected = connected
+        .filter(|session| session.outlives_connection())
+        .count();
     let away = cluster.led_sessions().into_iter().map(|led| led.sums.away);
     let sessions = connected + usize::try_from(away.sum::<u64>()).unwrap_or(usize::MAX);
     let retained = plan.retained;

@@ -91,7 +91,7 @@ impl queries::Query for Recent {
         Report {
             samples: Columns::of(&context.vitals.samples.after(self.since_ms)),
             problems: troubles::all(&context, &context.shared.cluster().status()),
-            backlog_room: Some(context.vitals.outlook.room(&context.shared)),
+            backlog_room: Some(context.vitals.outlook.budget(&context.shared)),
         }
     }
 }

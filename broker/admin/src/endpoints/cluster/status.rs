@@ -30,7 +30,7 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
     let memory = Memory {
         used_bytes: flotte_core::metrics::resident_bytes().unwrap_or(0),
         limit_bytes: flotte_config::memory::total(),
-        high_water_bytes: context.shared.admission.config().memory_mark(),
+        high_water_bytes: context.shared.admission.config().high_water(),
     };
     Json(status_model(
         &status,
@@ -38,7 +38,7 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
         context.shared.departures.reason().is_some(),
         context.shared.config.mqtt.max_packet_size.value(),
         memory,
-        outlook.room(&context.shared),
+        outlook.budget(&context.shared),
         outlook.first_limit(),
     ))
 }
@@ -49,7 +49,7 @@ fn status_model(
     draining: bool,
     max_packet_size: u64,
     memory: Memory,
-    room: BacklogRoom,
+    budget: BacklogRoom,
     first_limit: Option<FirstLimit>,
 ) -> flotte_api::status::Status {
     let state = match status.state {
@@ -69,7 +69,7 @@ fn status_model(
             uptime_s: status.uptime.as_secs(),
             max_packet_size: Some(max_packet_size),
             memory: Some(memory),
-            backlog_room: Some(room),
+            backlog_room: Some(budget),
         },
         state: state.into(),
         lease_ms_left: Some(u64::try_from(status.lease_left.as_millis()).unwrap_or(u64::MAX))

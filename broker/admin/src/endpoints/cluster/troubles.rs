@@ -61,7 +61,7 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
              publishers down: find long queues with `flotte ctl top --sort backlog`, add a node, or raise the limit"
                 .into(),
         );
-    } else if shared.admission.is_mark_eased() {
+    } else if shared.admission.is_high_water_eased() {
         problems.push(
             "the memory of this node stays near the default of `limits.memory_high_water`, so the node has raised that mark to \
              90% of its memory: give it more memory, or add a node"

@@ -15,7 +15,7 @@ use flotte_cluster::wire::RetainResult;
 use flotte_config::Config;
 use flotte_core::metrics::Count;
 use flotte_core::router::{
-    AckTarget, Completion, DiskRoom, Full, Outgoing, RetainRefusal, retain_command,
+    AckTarget, Completion, DiskVerdict, Full, Outgoing, RetainRefusal, retain_command,
 };
 use flotte_core::session::flush_dirty;
 use flotte_core::state::Shared;
@@ -211,14 +211,14 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
 /// Fails if a durable session would have to store the message on a full disk.
 async fn check_disks(shared: &Shared, message: &mut Outgoing) -> Result<(), Failure> {
     let cluster = shared.cluster();
-    let room = shared
+    let budget = shared
         .router
         .matched(&message.topic, &message.publisher)
-        .disk_room(message, |group| cluster.is_full_for(group));
-    if let DiskRoom::OwnerFull(group) = room {
+        .disk_verdict(message, |group| cluster.is_full_for(group));
+    if let DiskVerdict::OwnerFull(group) = budget {
         message.skips_owner = cluster.lacks_subscribers(group, &message.topic).await;
     }
-    if room == DiskRoom::Enough || message.skips_owner {
+    if budget == DiskVerdict::Enough || message.skips_owner {
         return Ok(());
     }
     Err(Failure::NoCapacity(if cluster.is_full() {

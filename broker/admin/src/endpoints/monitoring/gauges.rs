@@ -41,9 +41,12 @@ pub(crate) fn record(shared: &Shared) {
     gauge!("flotte_routes", "kind" => "group").set(status.routes.2 as f64);
     gauge!("flotte_retained_messages").set(status.retained.0 as f64);
     gauge!("flotte_retained_bytes").set(status.retained.1 as f64);
-    let room = status.retained_room.as_ref().map_or(0, |(_, bytes)| *bytes);
+    let budget = status
+        .retained_budget
+        .as_ref()
+        .map_or(0, |(_, bytes)| *bytes);
     gauge!("flotte_retained_memory_bytes").set(status.retained_memory as f64);
-    gauge!("flotte_retained_memory_limit_bytes").set(room as f64);
+    gauge!("flotte_retained_memory_limit_bytes").set(budget as f64);
     gauge!("flotte_bans").set(shared.cluster().ban_count() as f64);
     let coming = status.retained_coming;
     gauge!("flotte_retained_coming_messages").set(coming.0 as f64);
@@ -82,21 +85,21 @@ pub(crate) fn record(shared: &Shared) {
     }
 }
 
-/// Sets the room for backlogs, and the time until a queue is full.
+/// Sets the budget for backlogs, and the time until a queue is full.
 pub(crate) fn backlogs(context: &Context) {
-    let room = context.shared.cluster().backlog_room();
-    gauge!("flotte_backlog_memory_bytes").set(room.memory_bytes as f64);
-    gauge!("flotte_backlog_memory_max_bytes").set(room.memory_max as f64);
-    gauge!("flotte_backlog_disk_bytes").set(room.disk_bytes as f64);
-    gauge!("flotte_backlog_disk_max_bytes").set(room.disk_max as f64);
+    let budget = context.shared.cluster().backlog_budget();
+    gauge!("flotte_backlog_memory_bytes").set(budget.memory_bytes as f64);
+    gauge!("flotte_backlog_memory_max_bytes").set(budget.memory_max as f64);
+    gauge!("flotte_backlog_disk_bytes").set(budget.disk_bytes as f64);
+    gauge!("flotte_backlog_disk_max_bytes").set(budget.disk_max as f64);
     let findings = context.vitals.outlook.own();
     let of_queues = findings.urgent.iter().filter_map(|one| one.full_in_s);
-    let of_room = findings
+    let of_budget = findings
         .notice
         .pressure
         .as_ref()
         .and_then(|one| one.full_in_s);
-    let left_s = of_queues.chain(of_room).fold(LEFT_MAX_S, u64::min);
+    let left_s = of_queues.chain(of_budget).fold(LEFT_MAX_S, u64::min);
     gauge!("flotte_backlog_seconds_left").set(left_s as f64);
     let (mut age_ms, mut expiry_ms) = (0, LEFT_MAX_S * 1_000);
     for (group, ages) in &findings.ages {

@@ -49,10 +49,10 @@ pub(crate) fn text(status: &Status) -> String {
     if let Some(memory) = &node.memory {
         fact("memory", memory_text(memory));
     }
-    if let Some(room) = &node.backlog_room {
+    if let Some(budget) = &node.backlog_room {
         fact(
             "backlogs",
-            backlogs::room(room, status.first_limit.as_ref()),
+            backlogs::budget(budget, status.first_limit.as_ref()),
         );
     }
     if status.feature_level > 0 {

@@ -71,7 +71,7 @@ impl Connection {
             expiry_s: Some(expiry),
         } = end
         {
-            self.session.set_durable(expiry > 0);
+            self.session.set_outlives_connection(expiry > 0);
         }
         let is_settled = self.waiting.is_empty()
             && self.session.inbound().lock().is_settled()
@@ -136,7 +136,7 @@ impl Connection {
         };
         let may_fire = !discard_will && will_after_s.is_none() && *end != End::TakenOver;
         // A group stores no QoS 2 publish for a session that has ended.
-        let ends_stored = expiry_s == Some(0) && self.session.stored().is_some();
+        let ends_stored = expiry_s == Some(0) && self.session.is_durable();
         let mut groups = self.unflushed();
         let is_in_flight = routed.is_some() || !is_settled && !groups.is_empty();
         if !(may_fire && is_in_flight || ends_stored && routed.is_some()) {

@@ -305,7 +305,7 @@ impl Arrival {
             let _ = replaced.close(Wake::TAKEN_OVER, Box::new(|| ()));
             shared.end_session(&replaced);
         }
-        session.set_durable(admitted.expiry_s > 0);
+        session.set_outlives_connection(admitted.expiry_s > 0);
         session.set_listener(shared.listeners.position(&self.listener));
         if opened.overtakes {
             session.set_overtaking();

@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, FutureExt};
 
 use crate::connection::events::DISK_FULL;
 use crate::connection::{Connection, End};
-use crate::router::{DiskRoom, Outgoing};
+use crate::router::{DiskVerdict, Outgoing};
 use crate::state::SEND_LATER;
 
 /// A publish that waits for the answer of a full group. It has had no effect yet, so it is dropped if the connection ends.
@@ -32,12 +32,12 @@ impl Connection {
         attempt: Option<PublishAttempt>,
         ticket: Ticket,
     ) -> Result<(), End> {
-        match self.disk_room(&message) {
-            DiskRoom::Enough => {
+        match self.disk_verdict(&message) {
+            DiskVerdict::Enough => {
                 self.accept_publish(message, attempt, Some(ticket));
             }
-            DiskRoom::Lacking => return self.refuse_disk_full(&message, ticket),
-            DiskRoom::OwnerFull(group) => {
+            DiskVerdict::Lacking => return self.refuse_disk_full(&message, ticket),
+            DiskVerdict::OwnerFull(group) => {
                 let cluster = self.worker.shared.cluster();
                 let check = DiskCheck {
                     lacks_subscribers: cluster.lacks_subscribers(group, &message.topic),
@@ -78,14 +78,14 @@ impl Connection {
         self.process()
     }
 
-    fn disk_room(&mut self, message: &Outgoing) -> DiskRoom {
+    fn disk_verdict(&mut self, message: &Outgoing) -> DiskVerdict {
         let (cluster, router) = (self.worker.shared.cluster(), &self.worker.shared.router);
         // The publisher's own group stores a QoS 2 message until it is routed.
         if message.qos == QoS::ExactlyOnce
             && let Some(stored) = self.session.stored()
             && cluster.is_full_for(stored.session().group())
         {
-            return DiskRoom::Lacking;
+            return DiskVerdict::Lacking;
         }
         // The commit would refuse it with 0x97.
         if self.is_bridge()
@@ -93,10 +93,10 @@ impl Connection {
             && !message.payload.is_empty()
             && cluster.is_full_for(cluster.retaining_group(message.topic.as_str()))
         {
-            return DiskRoom::Lacking;
+            return DiskVerdict::Lacking;
         }
         let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
-        matched.disk_room(message, |group| cluster.is_full_for(group))
+        matched.disk_verdict(message, |group| cluster.is_full_for(group))
     }
 
     fn refuse_disk_full(&self, message: &Outgoing, ticket: Ticket) -> Result<(), End> {

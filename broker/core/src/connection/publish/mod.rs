@@ -99,7 +99,7 @@ impl Connection {
         if self.worker.shared.config.sparkplug.aware {
             self.store_sparkplug(&mut message);
         }
-        if message.retain || message.qos == QoS::ExactlyOnce && self.session.stored().is_some() {
+        if message.retain || message.qos == QoS::ExactlyOnce && self.session.is_durable() {
             self.commit(message, attempt, ticket);
         } else if self.waiting.is_empty() {
             return self.route(message, ticket);
@@ -333,8 +333,10 @@ impl Connection {
             );
             self.wait_for_capacity(Box::pin(async move {
                 match full {
-                    Full::Link(link, lane) => cluster.link_capacity(link, lane).await,
-                    Full::Group(group, lane) => cluster.group_capacity(group, lane, patience).await,
+                    Full::Link(link, class) => cluster.link_capacity(link, class).await,
+                    Full::Group(group, class) => {
+                        cluster.group_capacity(group, class, patience).await
+                    }
                 }
             }));
         }

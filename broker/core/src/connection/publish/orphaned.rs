@@ -113,11 +113,11 @@ impl Worker {
         tokio::task::spawn_local(async move {
             while !late.is_empty() {
                 poll_fn(|cx| late.poll_routable(cx)).await;
-                let is_news = match late.first_retained() {
+                let is_new = match late.first_retained() {
                     Some((topic, stored)) => cluster.retained_version(&topic).await == stored,
                     None => false,
                 };
-                if is_news && cluster.me() == me {
+                if is_new && cluster.me() == me {
                     worker.route_first(&mut late, version, &mut Unflushed::default());
                 } else if late.pop_routable().is_some() {
                     counter!("flotte_publishes_abandoned_total").increment(1);

@@ -59,7 +59,7 @@ impl Connection {
         if !must_wait || deferred.is_ending || URGENT.into_iter().any(is_next) {
             return Next::Handle;
         }
-        if is_next(PacketType::Disconnect) && self.session.stored().is_none() {
+        if is_next(PacketType::Disconnect) && !self.session.is_durable() {
             // The subscriptions end with the connection.
             self.stop_deferring();
             return Next::Again;

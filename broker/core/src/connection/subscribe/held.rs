@@ -110,9 +110,9 @@ impl Connection {
             .filter_map(|text| self.parse(text).ok())
             .filter(|filter| filter.share.is_some())
             .flat_map(|filter| {
-                let keeper = cluster.share_keeper(&filter);
-                let lane =
-                    keeper.map(|keeper| keeper.lanes.group_of(self.session.client.as_bytes()));
+                let queue_route = cluster.queue_route(&filter);
+                let lane = queue_route
+                    .map(|queue_route| queue_route.lanes.group_of(self.session.client.as_bytes()));
                 [cluster.group_of(filter.to_string().as_bytes()), lane]
             })
             .flatten();

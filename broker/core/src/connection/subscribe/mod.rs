@@ -82,7 +82,7 @@ impl Connection {
                 router.unsubscribe(&self.session, &filter);
                 return Err(End::TakenOver);
             }
-            if self.session.stored().is_some() {
+            if self.session.is_durable() {
                 let progress = replay.as_ref().and_then(|replay| replay.progress.as_ref());
                 durable.push(StoredSubscription {
                     replay: progress.map(|_| Default::default()),
@@ -251,7 +251,7 @@ impl Connection {
             has_live_copies: false,
             is_renewal: known,
             // A replay at QoS 0 may be lost with the connection, so the cluster does not track it.
-            progress: (self.session.stored().is_some() && options.qos > QoS::AtMostOnce)
+            progress: (self.session.is_durable() && options.qos > QoS::AtMostOnce)
                 .then(ReplayProgress::default),
         })
     }

@@ -272,7 +272,7 @@ impl Gateway {
     }
 
     fn connect(&mut self, connect: &Connect<'_>, from: &Peer) {
-        if !self.is_leased() || !self.make_room() {
+        if !self.is_leased() || !self.make_space() {
             count_dropped("congestion");
             return self
                 .udp
@@ -334,7 +334,7 @@ impl Gateway {
         let key = key.or_else(|| {
             let (ip, tag) = (ip.to_canonical(), rand::random::<u32>());
             let id = ByteStr::try_from(format!("mqtt-sn-{ip}-{tag:08x}")).ok();
-            let id = id.filter(|_| self.is_leased() && self.make_room())?;
+            let id = id.filter(|_| self.is_leased() && self.make_space())?;
             let settings = Rc::clone(&self.settings);
             let mut step = Step::new(&settings, now_ms());
             let slot = Slot::new(Client::sender(&id, &mut step), from.clone(), None);
@@ -350,7 +350,7 @@ impl Gateway {
     }
 
     /// Whether one more unconfirmed client fits. Only a client that has had its time makes room.
-    fn make_room(&mut self) -> bool {
+    fn make_space(&mut self) -> bool {
         let (count, oldest) = self.clients.unconfirmed();
         if count < self.listener.config.sn_max_pending as usize {
             return true;

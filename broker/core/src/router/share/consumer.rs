@@ -83,7 +83,7 @@ impl ShareConsumer {
 }
 
 impl QueueWatcher for ShareConsumer {
-    fn news(&self) {
+    fn wake(&self) {
         self.fetch();
     }
 
@@ -154,7 +154,7 @@ impl Assigned {
         let message = message.map_err(|_| Fate::Returned)?.ok_or(Fate::Invalid)?;
         let mut qos = QoS::try_from(copy.qos).unwrap_or(QoS::AtMostOnce);
         // The queue only offers QoS 2 to a durable member. The client gets the message from its session.
-        let is_offer = session.stored().is_some() && qos == QoS::ExactlyOnce;
+        let is_offer = session.is_durable() && qos == QoS::ExactlyOnce;
         if let Some(rules) = rules {
             let refusal = || {
                 if member.may_refuse() {

@@ -82,7 +82,7 @@ impl Router {
             ..LaneTerms::default()
         };
         let mut jobs = output.detach_jobs().unwrap_or_default();
-        jobs.has_moves |= session.stored().is_some() && qos == QoS::ExactlyOnce;
+        jobs.has_moves |= session.is_durable() && qos == QoS::ExactlyOnce;
         let credit = terms.credit_for(jobs.window(session, &output).free.max(1));
         let jobs = output.attach_jobs(jobs);
         let at = jobs.place_of(address(consumer)).unwrap_or_else(|| {

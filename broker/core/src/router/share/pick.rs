@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use flotte_cluster::handle::{Progress, slot_of_publisher};
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::link::Lane;
+use flotte_cluster::link::SizeClass;
 use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin};
 use flotte_config::shared::Strategy;
 use flotte_mqtt::QoS;
@@ -174,8 +174,9 @@ impl Pick {
         if self.is_queue_gone.load(Ordering::Relaxed) {
             return None;
         }
-        let keeper = self.router.cluster().share_keeper(&self.share.filter);
-        let queue = keeper.map(|keeper| keeper.queue_of(self.message.publisher.as_bytes()));
+        let queue_route = self.router.cluster().queue_route(&self.share.filter);
+        let queue =
+            queue_route.map(|queue_route| queue_route.queue_of(self.message.publisher.as_bytes()));
         let takes = |(_, all): &(GroupId, bool)| *all || self.message.route_qos() > QoS::AtMostOnce;
         queue.filter(takes).map(|(group, _)| group)
     }
@@ -191,19 +192,23 @@ impl Drop for Pick {
 }
 
 impl Router {
-    /// Puts a message into the durable queue of a shared subscription. Returns the lane to the group if it is full.
+    /// Puts a message into the durable queue of a shared subscription. Returns the size class if the queue to the group is full.
     pub(in crate::router) fn enqueue_shared(
         self: &Arc<Self>,
         message: &Outgoing,
         matched: &MatchedShare,
         group: GroupId,
         completion: Option<&Arc<Completion>>,
-    ) -> Option<Lane> {
+    ) -> Option<SizeClass> {
         let pick = Pick::new(self, message, &matched.share, completion);
         self.enqueue_pick(&pick, group)
     }
 
-    pub(super) fn enqueue_pick(self: &Arc<Self>, pick: &Arc<Pick>, group: GroupId) -> Option<Lane> {
+    pub(super) fn enqueue_pick(
+        self: &Arc<Self>,
+        pick: &Arc<Pick>,
+        group: GroupId,
+    ) -> Option<SizeClass> {
         let mut message = pick.message.publication(now_ms());
         if self.strategy == Strategy::HashClient
             && self.cluster().feature_level() >= FeatureLevel::ORDERED_MESSAGES

@@ -48,9 +48,9 @@ impl Router {
         joining: Joining,
     ) -> Option<BoxFuture<'static, Result<Option<u64>, Refused>>> {
         let name = filter.share.as_ref()?;
-        let is_durable = session.stored().is_some();
+        let is_durable = session.is_durable();
         let is_stored = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
-        if !is_stored && self.cluster().share_keeper(filter).is_none() {
+        if !is_stored && self.cluster().queue_route(filter).is_none() {
             if self.cluster().feature_level() < FeatureLevel::LANES {
                 return None;
             }
@@ -94,8 +94,8 @@ impl Router {
     /// The number of lanes that the queue has, or that a member with this window would create.
     fn lanes_for(&self, filter: &SubscriptionFilter, name: &str, window: u16) -> u32 {
         let cluster = self.cluster();
-        match cluster.share_keeper(filter) {
-            Some(keeper) => keeper.lanes.count,
+        match cluster.queue_route(filter) {
+            Some(queue_route) => queue_route.lanes.count,
             None if (self.lanes).are_wanted(
                 name,
                 window,
@@ -210,8 +210,8 @@ impl Router {
             self.remove_member(session, &stopped);
             self.leave_share(session, filter);
             stopped.member.unsubscribe();
-        } else if !session.is_durable() {
-            stopped.member.is_last();
+        } else if !session.outlives_connection() {
+            stopped.member.end_with_connection();
         }
     }
 

@@ -13,7 +13,7 @@ impl Outbound {
     /// Applies the overflow policy and returns whether the new copy fits. Sent copies are never evicted. An empty session accepts
     /// any copy. A copy above the byte limit is also accepted if the other copies use at most half of that limit; the packet size
     /// limit bounds such a copy.
-    pub(super) fn make_room(
+    pub(super) fn make_space(
         &mut self,
         delivery: &Delivery,
         now_ms: u64,

@@ -257,7 +257,7 @@ impl Outbound {
             }
             _ => {}
         }
-        if !self.make_room(&delivery, now_ms, tally) {
+        if !self.make_space(&delivery, now_ms, tally) {
             return Outcome::Dropped(DropReason::QueueFull);
         }
         self.queue.push_qos0(delivery);
@@ -272,7 +272,7 @@ impl Outbound {
         dst: &mut BytesMut,
         tally: &mut Tally,
     ) -> Outcome {
-        if !self.make_room(&delivery, now_ms, tally) {
+        if !self.make_space(&delivery, now_ms, tally) {
             return Outcome::Dropped(DropReason::QueueFull);
         }
         let range = self.range_of(&delivery);

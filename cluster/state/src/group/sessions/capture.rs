@@ -12,7 +12,7 @@ use flotte_proto::{
 };
 use foldhash::fast::RandomState;
 
-use super::queue::{Copy, Stage};
+use super::queue::{QueueEntry, Stage};
 use super::watch::{Notes, Watch};
 use super::{SessionNo, Sessions, Slots, Stored};
 use crate::backup::message::{Records, lists, split};
@@ -46,7 +46,7 @@ enum Head {
 struct Tail {
     name: Bytes,
     is_shared: bool,
-    copies: CowDeque<Copy>,
+    copies: CowDeque<QueueEntry>,
     /// This many copies at the front may have been sent.
     sent: usize,
 }
@@ -139,7 +139,7 @@ impl FrozenSessions {
 }
 
 impl Captured {
-    pub(super) fn of_share(share: BackupShare, copies: CowDeque<Copy>) -> Self {
+    pub(super) fn of_share(share: BackupShare, copies: CowDeque<QueueEntry>) -> Self {
         let tail = Tail {
             name: share.share.clone(),
             is_shared: true,

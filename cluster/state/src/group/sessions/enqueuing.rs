@@ -7,9 +7,9 @@ use flotte_cluster_base::task::step_over;
 use flotte_proto::{DeviceOwner, Overflow, Publication, QueueLimits, ReplayStep, Replayed};
 use smallvec::SmallVec;
 
+use super::ceiling::Ceiling;
 use super::counts::Dropped;
-use super::queue::{Copy, Ids, Stage};
-use super::room::Room;
+use super::queue::{Ids, QueueEntry, Stage};
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -35,7 +35,7 @@ pub struct Enqueued {
     /// A full session rejected the message, and the publisher must be notified.
     pub is_refused: bool,
     /// Connected clients that now have a new message.
-    pub news: Vec<Arc<[u8]>>,
+    pub updates: Vec<Arc<[u8]>>,
 }
 
 /// A session with one or more subscriptions that match a topic.
@@ -61,7 +61,7 @@ impl Sessions {
         let session = self.get(number)?;
         let bytes = Stored::bytes_of(message);
         let limits = self
-            .room(now_ms)
+            .ceiling(now_ms)
             .narrow(session.limits, &session.queue, || session.is_connected);
         let has_capacity = session.queue.has_capacity(bytes, &limits);
         if !has_capacity || !session.replays.stands_at(step) {
@@ -96,8 +96,8 @@ impl Sessions {
     /// Adds a message to the queues of its recipients.
     pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
         let mut result = Enqueued::default();
-        // Slots differ between replicas. So the copies for earlier slots must not change the room for later ones.
-        let mut room = self.room(now_ms);
+        // Slots differ between replicas. So the copies for earlier slots must not change the ceiling for later ones.
+        let mut ceiling = self.ceiling(now_ms);
         // All queues share one stored message.
         let mut stored = None;
         let mut stored = |files: &mut PayloadFiles| {
@@ -107,7 +107,7 @@ impl Sessions {
         };
         match to {
             To::One(number, ids) | To::Member(number, ids) => {
-                let copy = Copy {
+                let copy = QueueEntry {
                     message: stored(&mut self.files),
                     ids: Ids::new(ids),
                     qos: message.qos.min(2) as u8,
@@ -117,25 +117,25 @@ impl Sessions {
                         && self.level >= FeatureLevel::FLOWING_QUEUES,
                 };
                 result.is_matched = true;
-                self.push(number.0, copy, room, now_ms, &mut result);
+                self.push(number.0, copy, ceiling, now_ms, &mut result);
             }
             To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
                 let matches = self.matches(topic, publisher);
                 step_over(matches.len(), || {
                     for matched in matches {
-                        if self.level < FeatureLevel::EQUAL_ROOM {
-                            room = self.room(now_ms);
+                        if self.level < FeatureLevel::EQUAL_CEILING {
+                            ceiling = self.ceiling(now_ms);
                         }
                         result.is_matched = true;
                         let qos = matched.qos.min(message.qos.min(2) as u8);
                         if qos == 0
                             && !matched.queues_qos0
-                            && !self.passes_qos0(&matched, owner, message, room)
+                            && !self.passes_qos0(&matched, owner, message, ceiling)
                         {
                             continue;
                         }
-                        let copy = Copy {
+                        let copy = QueueEntry {
                             message: stored(&mut self.files),
                             ids: Ids::new(&matched.ids),
                             qos,
@@ -144,7 +144,7 @@ impl Sessions {
                             stage: Stage::Waiting,
                             is_assigned: false,
                         };
-                        self.push(matched.session, copy, room, now_ms, &mut result);
+                        self.push(matched.session, copy, ceiling, now_ms, &mut result);
                     }
                 });
             }
@@ -159,7 +159,7 @@ impl Sessions {
         matched: &Match,
         owner: Option<DeviceOwner>,
         message: &Publication,
-        room: Room,
+        ceiling: Ceiling,
     ) -> bool {
         let is_served = |one: &&Session| {
             let is_owner = |owner: DeviceOwner| {
@@ -172,18 +172,18 @@ impl Sessions {
         let Some(session) = self.get(SessionNo(matched.session)).filter(is_served) else {
             return false;
         };
-        let limits = room.narrow(qos0_limits(session.limits, message), &session.queue, || {
+        let limits = ceiling.narrow(qos0_limits(session.limits, message), &session.queue, || {
             true
         });
-        let has_room = session.queue.len() == 0
+        let has_space = session.queue.len() == 0
             || !session
                 .queue
                 .is_full_for(Stored::bytes_of(message), &limits);
-        if !has_room {
+        if !has_space {
             self.counts.accepted += 1;
             self.counts.drop(Dropped::QueueFull, 1);
         }
-        has_room
+        has_space
     }
 
     /// Tells whether any session has an ordinary subscription that matches a topic.
@@ -191,12 +191,19 @@ impl Sessions {
         self.filters.has_match(topic)
     }
 
-    fn push(&mut self, number: u32, copy: Copy, room: Room, now_ms: u64, result: &mut Enqueued) {
+    fn push(
+        &mut self,
+        number: u32,
+        copy: QueueEntry,
+        ceiling: Ceiling,
+        now_ms: u64,
+        result: &mut Enqueued,
+    ) {
         let Some(session) = self.all.get_mut(number) else {
             return;
         };
         self.sums.subtract(Sums::of(session));
-        let mut limits = room.narrow(session.limits, &session.queue, || session.is_connected);
+        let mut limits = ceiling.narrow(session.limits, &session.queue, || session.is_connected);
         if copy.is_assigned {
             (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);
         }
@@ -212,7 +219,7 @@ impl Sessions {
         if !is_in {
             result.is_refused |= session.limits.overflow() == Overflow::Refuse;
         } else if session.is_connected {
-            result.news.push(Arc::clone(&session.client));
+            result.updates.push(Arc::clone(&session.client));
         }
     }
 

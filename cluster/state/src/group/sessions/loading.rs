@@ -8,7 +8,7 @@ use flotte_proto::{
     QueueLimits, RestoreReply, Subscription,
 };
 
-use super::queue::{Copy, Ids, Queue, Stage};
+use super::queue::{Ids, Queue, QueueEntry, Stage};
 use super::{Counts, PayloadFiles, Session, SessionNo, Sessions, Stored, Sums, parse};
 use crate::backup::gate::QUEUED_INDEX;
 
@@ -147,7 +147,7 @@ fn append(
     message: Option<&Arc<Stored>>,
     counts: &mut Counts,
 ) {
-    let mut copy = Copy {
+    let mut copy = QueueEntry {
         message: message.cloned(),
         ids: Ids::new(&record.subscription_ids),
         qos: record.qos as u8,

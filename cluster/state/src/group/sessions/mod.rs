@@ -3,9 +3,10 @@
 
 mod backlog;
 mod capture;
-mod copy;
+mod ceiling;
 mod counts;
 mod enqueuing;
+mod entry;
 mod expiring;
 mod filters;
 mod flags;
@@ -16,7 +17,6 @@ mod queue;
 mod records;
 mod refusals;
 mod replays;
-mod room;
 mod shares;
 mod slots;
 mod subscriptions;
@@ -29,6 +29,7 @@ use std::sync::Arc;
 pub use backlog::{Backlog, EndedBacklog, Expiry};
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};
+pub use ceiling::{BacklogSum, Ceiling, Largest, QueueSizes};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
@@ -42,9 +43,8 @@ use queue::Queue;
 pub use queue::{PageSize, QueuedCopy};
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
-pub use room::{BacklogSum, Largest, QueueSizes, Room};
 pub use shares::{
-    Absent, Apply, MOVES, News, ShareQueue, Shares, WIDE_WINDOW_MIN, slot_of_publisher,
+    Absent, Apply, MOVES, ShareQueue, Shares, Updates, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 pub(super) use slots::Slots;
 use smallvec::SmallVec;
@@ -66,7 +66,7 @@ pub struct Sessions {
     counts: Counts,
     sums: Sums,
     subscriptions: usize,
-    /// One for each node that has no room for its backlogs: see `room`.
+    /// One for each node that has no room for its backlogs: see `ceiling`.
     pub(super) stops: Vec<StopRecord>,
     /// The limit of the entry that is being applied, or 0.
     pub(super) copies_max: u64,
@@ -438,16 +438,16 @@ impl Sessions {
 
     /// The shared subscriptions, ready for a command at state time `now_ms`.
     pub(super) fn apply_to_shares(&mut self, now_ms: u64) -> (&mut Shares, Apply<'_>) {
-        let room = self.room(now_ms);
-        let (counts, news) = (&mut self.counts, News::default());
+        let ceiling = self.ceiling(now_ms);
+        let (counts, updates) = (&mut self.counts, Updates::default());
         (
             &mut self.shares,
             Apply {
                 counts,
                 now_ms,
                 level: self.level,
-                room,
-                news,
+                ceiling,
+                updates,
             },
         )
     }

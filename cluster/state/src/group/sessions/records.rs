@@ -13,7 +13,7 @@ use foldhash::fast::RandomState;
 
 use super::counts::{Counts, Sums};
 use super::filters::Subscriber;
-use super::queue::{Copy, Ids, Queue, Stage};
+use super::queue::{Ids, Queue, QueueEntry, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
@@ -141,7 +141,7 @@ impl FrozenSession {
     }
 }
 
-fn copy_record(copy: &Copy, message: u64) -> CopyRecord {
+fn copy_record(copy: &QueueEntry, message: u64) -> CopyRecord {
     CopyRecord {
         message,
         qos: u32::from(copy.qos),
@@ -318,7 +318,7 @@ impl Sessions {
                 ),
             };
             queue.append(
-                Copy {
+                QueueEntry {
                     message: message.cloned(),
                     ids: Ids::new(&copy.subscription_ids),
                     qos: copy.qos.min(2) as u8,

@@ -15,8 +15,8 @@ pub(in crate::group) struct Slots {
     chunks: Vec<Arc<Chunk>>,
     end: usize,
     /// For each chunk, one bit for each session that may be busy. So a search for long queues passes idle sessions by.
-    marks: Vec<u128>,
-    /// The slot that was changed last. Its mark is corrected when another slot changes.
+    bitmaps: Vec<u128>,
+    /// The slot that was changed last. Its bits are corrected when another slot changes.
     changed: u32,
 }
 
@@ -40,7 +40,7 @@ impl Slots {
         self.end = self.end.max(slot as usize + 1);
         if self.end > self.chunks.len() * CHUNK {
             self.chunks.push(Arc::new([const { None }; CHUNK]));
-            self.marks.push(0);
+            self.bitmaps.push(0);
         }
         *self.slot_mut(slot).expect("the slot is below the end") = Some(Arc::new(session));
     }
@@ -59,10 +59,10 @@ impl Slots {
 
     /// The slots that [`Slots::busy`] looks at: those of busy sessions, and one more at most.
     fn marked(&self) -> impl Iterator<Item = u32> {
-        let chunks = self.marks.iter().enumerate();
-        let chunks = chunks.filter(|(_, marks)| **marks != 0);
-        chunks.flat_map(|(number, marks)| {
-            let places = (0..CHUNK).filter(move |place| marks >> place & 1 == 1);
+        let chunks = self.bitmaps.iter().enumerate();
+        let chunks = chunks.filter(|(_, bitmaps)| **bitmaps != 0);
+        chunks.flat_map(|(number, bitmaps)| {
+            let places = (0..CHUNK).filter(move |place| bitmaps >> place & 1 == 1);
             places.map(move |place| (number * CHUNK + place) as u32)
         })
     }
@@ -72,7 +72,7 @@ impl Slots {
         (0..self.end as u32).filter_map(|slot| self.get(slot))
     }
 
-    /// Panics unless the marks are right. For tests.
+    /// Panics unless the bitmaps are right. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check_invariants(&self) {
         let busy = self.iter().filter(|session| session.is_busy()).count();
@@ -85,9 +85,9 @@ impl Slots {
         self.chunks.get(number)?;
         let former = std::mem::replace(&mut self.changed, slot);
         if !self.get(former).is_some_and(Session::is_busy) {
-            self.marks[former as usize / CHUNK] &= !(1 << (former as usize % CHUNK));
+            self.bitmaps[former as usize / CHUNK] &= !(1 << (former as usize % CHUNK));
         }
-        self.marks[number] |= 1 << place;
+        self.bitmaps[number] |= 1 << place;
         Some(&mut Arc::make_mut(&mut self.chunks[number])[place])
     }
 }

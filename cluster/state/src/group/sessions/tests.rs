@@ -97,7 +97,7 @@ fn a_message_is_queued_once_per_session_with_all_matching_subscriptions() {
     subscribe(&mut sessions, two, "#", 2, 0);
     subscribe(&mut sessions, two, "$share/g/a/b", 2, 0);
     let enqueued = publish(&mut sessions, &message("a/b", "x"));
-    assert_eq!(enqueued.news.len(), 2);
+    assert_eq!(enqueued.updates.len(), 2);
     let copies = [one, two].map(|number| sessions.page(number, 0, ALL).remove(0));
     assert_eq!((copies[0].qos, copies[1].qos), (1, 2));
     assert_eq!(copies[0].subscription_ids.as_slice(), [8, 7]);
@@ -443,7 +443,10 @@ fn a_filter_lists_each_of_many_sessions_once() {
     for number in all.iter().chain(&all) {
         subscribe(&mut sessions, *number, "a", 1, 7);
     }
-    assert_eq!(publish(&mut sessions, &message("a", "x")).news.len(), 100);
+    assert_eq!(
+        publish(&mut sessions, &message("a", "x")).updates.len(),
+        100
+    );
     assert_eq!(*sessions.copies(all[0])[0].subscription_ids, [7]);
     let last = all.iter().position(|one| !sessions.end(*one, 2).is_empty());
     assert_eq!(last, Some(99), "the route is wanted until then");

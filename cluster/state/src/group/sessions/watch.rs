@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::queue::Copy;
+use super::queue::QueueEntry;
 
 /// A watch gives up above this number of moves. It lasts seconds, and holds the message of each move.
 const MOVES_MAX: usize = 1 << 20;
@@ -33,7 +33,7 @@ pub(super) struct SeenMove {
     /// The sequence number in the share's queue when the move was noted.
     pub sequence: u64,
     pub client: Arc<[u8]>,
-    pub copy: Copy,
+    pub copy: QueueEntry,
 }
 
 /// The watches of one replica. Bounded by the backups that a node serves at once.

@@ -69,7 +69,7 @@ pub struct Effects {
     /// Nodes that opened a client, joined a share or began a multi-part message. The leader checks that they are Up.
     pub openers: BTreeSet<NodeRef>,
     /// Connected clients that have new messages in their queues.
-    pub news: Vec<Arc<[u8]>>,
+    pub updates: Vec<Arc<[u8]>>,
     /// Filters that no session of the group wants any more.
     pub unwanted: Vec<Unwanted>,
     /// Messages of shared subscriptions have to be moved into sessions.

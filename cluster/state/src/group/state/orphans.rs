@@ -58,8 +58,8 @@ impl GroupState {
         }
         let has_missed = commands.len() < all;
         let members = self.sessions.shares().orphans(|node| !is_up(node));
-        let room = limit - commands.len();
-        commands.extend(members.map(Command::LeaveShare).take(room));
+        let ceiling = limit - commands.len();
+        commands.extend(members.map(Command::LeaveShare).take(ceiling));
         search.has_more = has_missed || commands.len() == limit;
         commands
     }

@@ -167,7 +167,7 @@ impl GroupState {
             },
         };
         let enqueued = self.sessions.enqueue(message, to, self.time_ms);
-        effects.news.extend(enqueued.news);
+        effects.updates.extend(enqueued.updates);
         EnqueueReply {
             unmatched: !enqueued.is_matched,
             refused: enqueued.is_refused,
@@ -194,7 +194,7 @@ impl GroupState {
         };
         if let Some((end, enqueued)) = taken {
             reply.end = end;
-            effects.news.extend(enqueued.news);
+            effects.updates.extend(enqueued.updates);
         }
         reply
     }
@@ -249,8 +249,8 @@ impl GroupState {
             if let Some(client) = client
                 && let Some(number) = client.session
             {
-                let news = self.sessions.settle(number, one.epoch, &one.runs);
-                effects.news.extend(news);
+                let updates = self.sessions.settle(number, one.epoch, &one.runs);
+                effects.updates.extend(updates);
                 if client.epoch == one.epoch {
                     self.sessions.handle_replayed(number, &one.replayed);
                 }

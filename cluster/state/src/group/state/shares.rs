@@ -9,7 +9,7 @@ use flotte_proto::{
 };
 
 use super::{Effects, GroupState};
-use crate::group::sessions::{News, Unwanted};
+use crate::group::sessions::{Unwanted, Updates};
 
 /// This bit in a key's group id marks the keys that ended shares had accepted. Each new share starts with them. Otherwise a repeat
 /// would reach a member again after its share has ended and begun again. These messages are older than the new share, so it loses
@@ -17,10 +17,10 @@ use crate::group::sessions::{News, Unwanted};
 const ENDED: u32 = 1 << 30;
 
 impl Effects {
-    fn add(&mut self, news: News) {
-        self.news.extend(news.members);
-        self.moves |= news.moves;
-        self.ended_backlogs.extend(news.ended_backlog);
+    fn add(&mut self, updates: Updates) {
+        self.updates.extend(updates.members);
+        self.moves |= updates.moves;
+        self.ended_backlogs.extend(updates.ended_backlog);
     }
 }
 
@@ -79,7 +79,7 @@ impl GroupState {
         if join.lanes > 0 && shares.wanted(text).is_none() {
             reply.ended_below = self.index;
         }
-        effects.add(apply.news);
+        effects.add(apply.updates);
         if is_new {
             self.inherit_keys(text);
         }
@@ -105,7 +105,7 @@ impl GroupState {
         if is_new {
             self.inherit_keys(text);
         }
-        let has_ended = |mark| self.ended_shares.has_ended_at(&head.share, mark);
+        let has_ended = |progress| self.ended_shares.has_ended_at(&head.share, progress);
         let unassigned = order.unattended.is_some_and(has_ended);
         SetLaneReply { exists, unassigned }
     }
@@ -120,13 +120,13 @@ impl GroupState {
     fn end_lane_before(&mut self, text: &str, generation: u64, effects: &mut Effects) {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.end_lane_before(text, generation, &mut apply);
-        let news = apply.news;
-        self.remember_end(news, FeatureLevel::LANES, effects);
+        let updates = apply.updates;
+        self.remember_end(updates, FeatureLevel::LANES, effects);
     }
 
-    /// Keeps the keys of a share that has ended, and passes the news on.
-    fn remember_end(&mut self, mut news: News, level: FeatureLevel, effects: &mut Effects) {
-        let ended = news.ended.take();
+    /// Keeps the keys of a share that has ended, and reports its end.
+    fn remember_end(&mut self, mut updates: Updates, level: FeatureLevel, effects: &mut Effects) {
+        let ended = updates.ended.take();
         if let Some(ended) = ended.filter(|_| level >= FeatureLevel::EXACT_QUEUES) {
             for record in &ended.keys {
                 self.keys.merge(record.group | ENDED, record.clone());
@@ -135,7 +135,7 @@ impl GroupState {
                 self.ended_shares.add(ended, self.index);
             }
         }
-        effects.add(news);
+        effects.add(updates);
     }
 
     /// Gives a new share the keys that ended shares had accepted.
@@ -160,8 +160,8 @@ impl GroupState {
         }
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let ended = shares.leave(leave, &mut apply);
-        let news = apply.news;
-        self.remember_end(news, level, effects);
+        let updates = apply.updates;
+        self.remember_end(updates, level, effects);
         let unwanted = ended.map(|text| Unwanted::new(&text, self.index));
         effects.ended_shares.extend(unwanted);
     }
@@ -178,7 +178,7 @@ impl GroupState {
         let unattended = shares.unattended(share);
         let unattended = unattended.filter(|_| key.is_none_or(|key| !shares.has_key(share, key)));
         let enqueued = shares.enqueue(share, message, key, &mut apply);
-        effects.add(apply.news);
+        effects.add(apply.updates);
         EnqueueReply {
             unmatched: enqueued.is_none(),
             unattended: unattended.filter(|_| enqueued.is_some()),
@@ -195,7 +195,7 @@ impl GroupState {
     ) -> bool {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         let is_member = shares.settle(settled, &mut apply);
-        effects.add(apply.news);
+        effects.add(apply.updates);
         is_member
     }
 
@@ -204,12 +204,12 @@ impl GroupState {
         for share in due {
             shares.drop_expired(share, &mut apply);
         }
-        effects.add(apply.news);
+        effects.add(apply.updates);
     }
 
     pub(super) fn moved(&mut self, moved: &Moved, effects: &mut Effects) {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.moved(&moved.copies, &mut apply);
-        effects.add(apply.news);
+        effects.add(apply.updates);
     }
 }

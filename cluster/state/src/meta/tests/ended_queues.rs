@@ -30,8 +30,8 @@ impl Rig {
         };
         self.run(node(1, 1), Command::SetGroupRoute(route));
         let share = parse_filter(format!("$share/g/{filter}").into()).unwrap();
-        let keeper = self.state.routes.keeper(&share.share?, &share.filter);
-        keeper.map(|keeper| keeper.version)
+        let queue_route = self.state.routes.queue_route(&share.share?, &share.filter);
+        queue_route.map(|queue_route| queue_route.version)
     }
 }
 

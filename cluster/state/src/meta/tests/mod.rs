@@ -5,7 +5,7 @@ mod ended_queues;
 mod held_wills;
 mod levels;
 mod members;
-mod retained_room;
+mod retained_budget;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};

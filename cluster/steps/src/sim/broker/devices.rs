@@ -43,7 +43,7 @@ impl Process {
         if !is_possible
             || !patterns.active().is_empty()
             || self.leader(ctx, GroupId::META) != Some(me.node)
-            || std::mem::replace(&mut self.life().sessions.adds_pattern, true)
+            || std::mem::replace(&mut self.incarnation().sessions.adds_pattern, true)
         {
             return;
         }
@@ -82,7 +82,7 @@ impl Process {
                     ctx.oracle.counts.patterns += 1;
                     this.after_barrier(ctx, Step::Activate, index);
                 }
-                _ => this.life().sessions.adds_pattern = false,
+                _ => this.incarnation().sessions.adds_pattern = false,
             },
         );
     }

@@ -34,7 +34,7 @@ pub struct DurableConn {
     /// The first sequence number that was not yet sent on this connection.
     pub next: u64,
     /// The queue may have more messages to send.
-    pub has_news: bool,
+    pub has_updates: bool,
     /// The filters, each with the number of the SUBSCRIBE that added it.
     pub filters: BTreeMap<usize, u64>,
 }
@@ -43,7 +43,7 @@ impl DurableConn {
     /// The state of a new connection.
     pub fn begin() -> DurableConn {
         DurableConn {
-            has_news: true,
+            has_updates: true,
             ..DurableConn::default()
         }
     }
@@ -124,7 +124,11 @@ impl Process {
         let group = ctx.group_of(ctx.conns[sub.conn].client);
         let active = self.meta().device_patterns().active();
         if active.leads_to(FILTERS[sub.filter].as_bytes(), group) {
-            return self.life().sessions.acks.push_back(Ack::Subscribe(sub));
+            return self
+                .incarnation()
+                .sessions
+                .acks
+                .push_back(Ack::Subscribe(sub));
         }
         let filter = subscription(sub.filter);
         if let Some(index) = group_route(self.meta().routes(), &filter, group, *wanted) {
@@ -177,7 +181,7 @@ impl Process {
             let id = client_id(connected.client);
             let is_target = clients.is_none_or(|all| all.iter().any(|one| **one == *id));
             if let Some(durable) = connected.durable.as_mut().filter(|_| is_target) {
-                durable.has_news = true;
+                durable.has_updates = true;
             }
         }
     }
@@ -187,11 +191,11 @@ impl Process {
         let Some(sessions) = self.sessions() else {
             return;
         };
-        // The connections with news, each with its client and epoch.
+        // The connections with updates, each with its client and epoch.
         let mut ready = Vec::new();
         for (conn, connected) in &mut sessions.connected {
             if let Some(durable) = &mut connected.durable
-                && std::mem::take(&mut durable.has_news)
+                && std::mem::take(&mut durable.has_updates)
             {
                 ready.push((*conn, connected.client, connected.epoch));
             }
@@ -245,7 +249,7 @@ impl Process {
 
     pub fn acknowledge(&mut self, ctx: &mut Ctx, conn: usize, sequence: u64) {
         ctx.oracle.copy_acked(conn, sequence);
-        let sessions = &mut self.life().sessions;
+        let sessions = &mut self.incarnation().sessions;
         let Connected { client, epoch, .. } = sessions.connected[&conn];
         let (group, window) = (
             ctx.group_of(client),
@@ -266,7 +270,12 @@ impl Process {
     }
 
     pub fn flush_acks(&mut self, ctx: &mut Ctx, group: GroupId) {
-        let acks = self.life().sessions.settled.entry(group).or_default();
+        let acks = self
+            .incarnation()
+            .sessions
+            .settled
+            .entry(group)
+            .or_default();
         let Some((mut settle, mut waiting)) = acks.poll() else {
             return;
         };
@@ -296,6 +305,6 @@ impl Process {
 enum NoQos2 {}
 
 impl QueueWatcher for NoQos2 {
-    fn news(&self) {}
+    fn wake(&self) {}
     fn received(&self, _: &[u64]) {}
 }

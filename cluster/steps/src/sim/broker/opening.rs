@@ -29,10 +29,12 @@ impl Process {
         if queue.is_some() && self.meta().feature_level() < FeatureLevel::DURABLE_SESSIONS {
             return ctx.closed(conn);
         }
-        let Some(life) = &mut self.life else { return };
-        life.sessions.pending.entry(client).or_default().0 += 1;
-        let up_index = life.up.map_or(0, |(index, _)| index);
-        life.sessions.opening.insert(conn, None);
+        let Some(incarnation) = &mut self.incarnation else {
+            return;
+        };
+        incarnation.sessions.pending.entry(client).or_default().0 += 1;
+        let up_index = incarnation.up.map_or(0, |(index, _)| index);
+        incarnation.sessions.opening.insert(conn, None);
         let will = will.map(|(delay_s, message)| OutboxMessage {
             topic: TOPICS[crate::sim::world::topics::WILLS].into(),
             qos: 1,
@@ -78,7 +80,7 @@ impl Process {
                 }
                 this.open_committed(ctx, conn, attempt, reply);
             });
-        let proposer = (group, BatchStream::Usual, self.life().me);
+        let proposer = (group, BatchStream::Usual, self.incarnation().me);
         ctx.oracle.opens.insert((proposer, ordinal), conn);
     }
 
@@ -90,7 +92,7 @@ impl Process {
         reply: OpenReply,
     ) {
         let (client, now) = (ctx.conns[conn].client, ctx.instant(self.idx));
-        let sessions = &mut self.life().sessions;
+        let sessions = &mut self.incarnation().sessions;
         let is_later = |other: &usize| *other > conn && ctx.conns[*other].client == client;
         let is_wanted =
             || !sessions.all_conns().iter().any(is_later) && !sessions.vanished.contains(&conn);
@@ -127,7 +129,7 @@ impl Process {
 
     /// Completes a CONNECT after the previous connection has closed, or the wait for it has timed out.
     fn accept(&mut self, ctx: &mut Ctx, conn: usize, kick: KickState) {
-        let Some(Some(reply)) = self.life().sessions.opening.remove(&conn) else {
+        let Some(Some(reply)) = self.incarnation().sessions.opening.remove(&conn) else {
             return;
         };
         let (client, epoch, durable) = (ctx.conns[conn].client, reply.epoch, reply.durable);
@@ -138,13 +140,13 @@ impl Process {
                 epoch,
                 ctx.instant(self.idx),
             );
-            self.life()
+            self.incarnation()
                 .sessions
                 .returning
                 .insert(conn, Returning { core, kick });
             self.step_wills(ctx, conn, |core, now| core.handle_page(page, now));
         }
-        let (me, sessions) = (self.life().me, &mut self.life().sessions);
+        let (me, sessions) = (self.incarnation().me, &mut self.incarnation().sessions);
         let kicked = sessions.settle(client) >= epoch;
         let previous = sessions.by_client.get(&client).copied();
         let newer = previous.and_then(|previous| sessions.connected.get(&previous));

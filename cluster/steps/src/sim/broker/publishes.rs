@@ -166,7 +166,10 @@ impl Process {
     /// `skipped` is a group that has reported no subscriber.
     pub fn route_acknowledged(&mut self, ctx: &mut Ctx, message: u64, skipped: Option<GroupId>) {
         self.route(ctx, message, None, skipped, move |this, _, ()| {
-            this.life().sessions.acks.push_back(Ack::Publish(message));
+            this.incarnation()
+                .sessions
+                .acks
+                .push_back(Ack::Publish(message));
         });
     }
 
@@ -181,20 +184,26 @@ impl Process {
     ) {
         self.deliver_here(ctx, message, outbox_key);
         let owner = self.owner_group(ctx.messages[message as usize].topic);
-        let ((life, meta), pending) = (self.life_and_meta(), ctx.next_id());
+        let ((incarnation, meta), pending) = (self.incarnation_and_meta(), ctx.next_id());
         let mut to = meta
             .routes()
             .destinations(TOPICS[ctx.messages[message as usize].topic]);
-        to.nodes.retain(|node| node.node != life.me.node);
+        to.nodes.retain(|node| node.node != incarnation.me.node);
         to.groups.retain(|(group, _)| Some(*group) != owner);
         to.groups.extend(
             owner
                 .filter(|_| skipped.is_none())
                 .map(|group| (group, true)),
         );
-        ctx.note(|| format!("{}: message {message} goes to {:?}", life.me, to.nodes));
+        ctx.note(|| {
+            format!(
+                "{}: message {message} goes to {:?}",
+                incarnation.me, to.nodes
+            )
+        });
         let left = to.nodes.len() + to.groups.len() + 1;
-        life.sessions
+        incarnation
+            .sessions
             .placings
             .insert(pending, (left, Box::new(then)));
         for node in to.nodes {
@@ -213,7 +222,7 @@ impl Process {
     }
 
     pub fn one_enqueued(&mut self, ctx: &mut Ctx, pending: u64) {
-        let placings = &mut self.life().sessions.placings;
+        let placings = &mut self.incarnation().sessions.placings;
         match placings
             .remove(&pending)
             .expect("each destination reports once")

@@ -121,7 +121,7 @@ impl Sessions {
 
 impl Process {
     pub fn sessions(&mut self) -> Option<&mut Sessions> {
-        Some(&mut self.life.as_mut()?.sessions)
+        Some(&mut self.incarnation.as_mut()?.sessions)
     }
 
     pub fn handle_client(&mut self, ctx: &mut Ctx, conn: usize, action: Action) {
@@ -207,21 +207,21 @@ impl Process {
 
     pub fn pump_sessions(&mut self, ctx: &mut Ctx) {
         let has_lease = self.has_lease(ctx);
-        let Some(life) = self
-            .life
+        let Some(incarnation) = self
+            .incarnation
             .as_mut()
-            .filter(|life| life.up.is_some() && has_lease)
+            .filter(|incarnation| incarnation.up.is_some() && has_lease)
         else {
             return;
         };
-        let me = life.me;
+        let me = incarnation.me;
         let mut replays = Vec::new();
-        for ack in std::mem::take(&mut life.sessions.acks) {
+        for ack in std::mem::take(&mut incarnation.sessions.acks) {
             let (conn, number) = match ack {
                 Ack::Publish(message) => (ctx.messages[message as usize].conn, message),
                 Ack::Subscribe(sub) => (sub.conn, sub.filter as u64),
             };
-            let Some(connected) = life.sessions.connected.get(&conn) else {
+            let Some(connected) = incarnation.sessions.connected.get(&conn) else {
                 continue;
             };
             ctx.oracle.serves(conn, me, ctx.now, ctx.calm_since);
@@ -250,7 +250,7 @@ impl Process {
             }
             ctx.note(|| format!("{me}: conn {conn} is sent {ack:?} {number}"));
         }
-        let unread = life.sessions.connected.iter_mut();
+        let unread = incarnation.sessions.connected.iter_mut();
         let unread: Vec<(usize, Action)> = unread
             .flat_map(|(conn, connected)| {
                 let conn = *conn;
@@ -327,12 +327,12 @@ impl Process {
             core.handle_wait(&filter, wanted, || sub, known)
         }) {
             Some(index) => self.wait_for_barrier(ctx, index.expect("the route has a value"), sub),
-            None => self.life().sessions.unrouted += 1,
+            None => self.incarnation().sessions.unrouted += 1,
         }
     }
 
     fn withdraw(&mut self, ctx: &mut Ctx, filter: usize) {
-        let mut all = self.life().sessions.connected.values();
+        let mut all = self.incarnation().sessions.connected.values();
         if !all.any(|connected| connected.filters.contains_key(&filter)) {
             let filter = subscription(filter);
             self.step_routes(ctx, |core, known| core.handle_change(&filter, 0, known));
@@ -344,7 +344,7 @@ impl Process {
         ctx: &mut Ctx,
         event: impl FnOnce(&mut Announcements<PendingSub>, Committed<'_>) -> R,
     ) -> R {
-        let (Incarnation { me, sessions, .. }, meta) = self.life_and_meta();
+        let (Incarnation { me, sessions, .. }, meta) = self.incarnation_and_meta();
         let result = event(&mut sessions.routes, &|filter| {
             Some(meta.routes().route_of(filter, *me))
         });
@@ -353,14 +353,14 @@ impl Process {
     }
 
     fn propose_routes(&mut self, ctx: &mut Ctx) {
-        for (filter, value) in std::mem::take(&mut self.life().sessions.routes.orders) {
+        for (filter, value) in std::mem::take(&mut self.incarnation().sessions.routes.orders) {
             let command = commands::set_node_route(&filter, value);
             self.propose_meta(ctx, command, move |this, ctx, index| {
                 let waiters = this.step_routes(ctx, |core, known| {
                     core.handle_applied(&filter, Ok(index), known)
                 });
                 for sub in waiters {
-                    this.life().sessions.unrouted -= 1;
+                    this.incarnation().sessions.unrouted -= 1;
                     this.wait_for_barrier(ctx, index, sub);
                 }
             });
@@ -369,7 +369,11 @@ impl Process {
 
     pub fn wait_for_barrier(&mut self, ctx: &mut Ctx, index: u64, sub: PendingSub) {
         if ctx.broken == Some(Broken::Barrier) {
-            return self.life().sessions.acks.push_back(Ack::Subscribe(sub));
+            return self
+                .incarnation()
+                .sessions
+                .acks
+                .push_back(Ack::Subscribe(sub));
         }
         self.step_barrier(ctx, |barrier, meta| {
             barrier.handle_meta(meta);

@@ -67,7 +67,7 @@ impl Process {
                 self.step_wills(ctx, conn, OutboxFirst::handle_routed);
             }
             Order::Finish(Ok(())) => {
-                self.life().sessions.returning.remove(&conn);
+                self.incarnation().sessions.returning.remove(&conn);
                 self.unblock(ctx, conn);
             }
             // The publishes stay blocked until a kick ends the connection.
@@ -76,7 +76,10 @@ impl Process {
     }
 
     pub fn kick_finished(&mut self, ctx: &mut Ctx, conn: usize, answer: Answer) {
-        let (answer, returning) = (Some(answer), self.life().sessions.returning.get_mut(&conn));
+        let (answer, returning) = (
+            Some(answer),
+            self.incarnation().sessions.returning.get_mut(&conn),
+        );
         let before =
             returning.map(|one| std::mem::replace(&mut one.kick, KickState::Finished(answer)));
         if before == Some(KickState::Awaited) {
@@ -85,7 +88,7 @@ impl Process {
     }
 
     fn returning(&mut self, conn: usize) -> &mut Returning {
-        let returning = self.life().sessions.returning.get_mut(&conn);
+        let returning = self.incarnation().sessions.returning.get_mut(&conn);
         returning.expect("the state exists until the last order")
     }
 

@@ -33,8 +33,8 @@ impl Process {
         group: GroupId,
         event: impl FnOnce(&mut Duties, &MetaState),
     ) {
-        if let Some(life) = &mut self.life
-            && let Some(duties) = life.duties.get_mut(&group)
+        if let Some(incarnation) = &mut self.incarnation
+            && let Some(duties) = incarnation.duties.get_mut(&group)
         {
             event(duties, self.replicas[&GroupId::META].meta());
             self.later(ctx, ms(0), move |this, ctx| {
@@ -50,14 +50,14 @@ impl Process {
         poll: fn(&mut Duties, &View<'_>, &MetaState) -> Vec<Order>,
     ) -> Option<()> {
         let leads = self.term_led(ctx, group).is_some() && self.has_lease(ctx);
-        let life = self.life.as_mut()?;
-        let duties = life.duties.get_mut(&group)?;
+        let incarnation = self.incarnation.as_mut()?;
+        let duties = incarnation.duties.get_mut(&group)?;
         let now_ms = |id| self.replicas[&id].time.at_ms(ctx.instant(self.idx));
         let meta = self.replicas[&GroupId::META].meta();
         let view = View {
             state: self.replicas[&group].group()?,
             now_ms: now_ms(group),
-            up_ms: (ctx.now - life.up?.1) / MS,
+            up_ms: (ctx.now - incarnation.up?.1) / MS,
             open_ms: now_ms(GroupId::META).saturating_sub(meta.open_since_ms()),
             is_gone: &|node| meta.is_gone(node),
             ended_index: &|node| meta.ended_index(node),

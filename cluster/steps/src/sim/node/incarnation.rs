@@ -48,21 +48,21 @@ pub struct Incarnation {
 impl Process {
     /// This node's incarnation, if it is Up.
     pub fn me(&self) -> Option<NodeRef> {
-        let life = self.life.as_ref()?;
-        life.up.map(|_| life.me)
+        let incarnation = self.incarnation.as_ref()?;
+        incarnation.up.map(|_| incarnation.me)
     }
 
     /// The current incarnation, for code that ends with it.
-    pub fn life(&mut self) -> &mut Incarnation {
-        self.life_and_meta().0
+    pub fn incarnation(&mut self) -> &mut Incarnation {
+        self.incarnation_and_meta().0
     }
 
-    pub fn life_and_meta(&mut self) -> (&mut Incarnation, &MetaState) {
-        let life = self
-            .life
+    pub fn incarnation_and_meta(&mut self) -> (&mut Incarnation, &MetaState) {
+        let incarnation = self
+            .incarnation
             .as_mut()
             .expect("the caller is part of an incarnation");
-        (life, self.replicas[&GroupId::META].meta())
+        (incarnation, self.replicas[&GroupId::META].meta())
     }
 
     /// Proposes the Up of the next incarnation.
@@ -80,7 +80,7 @@ impl Process {
             ctx.down_after(self.idx),
         );
         ctx.note(|| format!("{me} proposes its Up"));
-        self.life = Some(Incarnation {
+        self.incarnation = Some(Incarnation {
             me,
             up: None,
             proposers: BTreeMap::new(),
@@ -105,14 +105,14 @@ impl Process {
 
     fn came_up(&mut self, ctx: &mut Ctx, index: u64) {
         let (me, settled_ms) = (
-            self.life().me,
+            self.incarnation().me,
             barrier_max(ctx.down_after(self.idx)).as_millis() as u64,
         );
         let groups = self.replicas.keys().filter(|id| **id != GroupId::META);
-        self.life().duties = groups
+        self.incarnation().duties = groups
             .map(|id| (*id, Duties::new(*id, me, settled_ms)))
             .collect();
-        self.life().up = Some((index, ctx.now));
+        self.incarnation().up = Some((index, ctx.now));
         ctx.note(|| format!("{me} is up, index {index}"));
         self.membership_changed = true;
         self.renew_tick(ctx);
@@ -121,14 +121,16 @@ impl Process {
 
     /// Ends the incarnation with its connections and callbacks.
     pub fn end_incarnation(&mut self, ctx: &mut Ctx, why: &str) {
-        let Some(life) = self.life.take() else { return };
-        ctx.note(|| format!("{} has ended: {why}", life.me));
+        let Some(incarnation) = self.incarnation.take() else {
+            return;
+        };
+        ctx.note(|| format!("{} has ended: {why}", incarnation.me));
         self.lease = 0;
-        ctx.oracle.lease(self.idx, life.me, 0);
-        for conn in life.sessions.all_conns() {
+        ctx.oracle.lease(self.idx, incarnation.me, 0);
+        for conn in incarnation.sessions.all_conns() {
             ctx.closed(conn);
         }
-        self.after(ctx, ms(life.up.map_or(200, |_| 1)), Self::begin);
+        self.after(ctx, ms(incarnation.up.map_or(200, |_| 1)), Self::begin);
     }
 
     pub fn members_changed(&mut self, ctx: &mut Ctx) {
@@ -155,8 +157,8 @@ impl Process {
         ctx: &mut Ctx,
         event: impl FnOnce(&mut Barrier<Waiter>, &MetaState),
     ) {
-        let (life, meta) = self.life_and_meta();
-        event(&mut life.barrier, meta);
+        let (incarnation, meta) = self.incarnation_and_meta();
+        event(&mut incarnation.barrier, meta);
         self.run_barrier(ctx);
     }
 
@@ -175,9 +177,13 @@ impl Process {
     }
 
     fn run_barrier(&mut self, ctx: &mut Ctx) {
-        for waiter in self.life().barrier.poll_passed() {
+        for waiter in self.incarnation().barrier.poll_passed() {
             match waiter {
-                Waiter::Subscriber(sub) => self.life().sessions.acks.extend([Ack::Subscribe(sub)]),
+                Waiter::Subscriber(sub) => self
+                    .incarnation()
+                    .sessions
+                    .acks
+                    .extend([Ack::Subscribe(sub)]),
                 Waiter::Task(then) => then(self, ctx, ()),
                 Waiter::Node(asker, index) => {
                     ctx.oracle.counts.gathered += 1;
@@ -185,7 +191,7 @@ impl Process {
                 }
             }
         }
-        if let Some((node, index)) = self.life().barrier.poll_gatherer() {
+        if let Some((node, index)) = self.incarnation().barrier.poll_gatherer() {
             let then = self.scoped(move |this, ctx, response| {
                 let answer = match response {
                     Some(Body::AppliedResponse(applied)) => Some(applied.index),
@@ -199,7 +205,7 @@ impl Process {
             });
             self.call(ctx, node.node, request, barrier::GATHER_TIMEOUT, then);
         }
-        for (node, index) in self.life().barrier.poll_asks() {
+        for (node, index) in self.incarnation().barrier.poll_asks() {
             let then = self.scoped(move |this, ctx, response| match response {
                 Some(Body::AppliedResponse(applied)) => {
                     this.step_barrier(ctx, |core, _| core.handle_applied(node, applied.index));
@@ -227,13 +233,13 @@ impl Process {
         ctx: &mut Ctx,
         event: impl FnOnce(&mut Kicks<Callback<Answer>>, &MetaState),
     ) {
-        let (life, meta) = self.life_and_meta();
-        event(&mut life.kicks, meta);
+        let (incarnation, meta) = self.incarnation_and_meta();
+        event(&mut incarnation.kicks, meta);
         self.run_kicks(ctx);
     }
 
     fn run_kicks(&mut self, ctx: &mut Ctx) {
-        for order in std::mem::take(&mut self.life().kicks.orders) {
+        for order in std::mem::take(&mut self.incarnation().kicks.orders) {
             match order {
                 Order::Execute(kick) => {
                     self.kicked(ctx, &kick);
@@ -262,10 +268,14 @@ impl Process {
 
     /// Describes the work that is still pending at the end of a simulation.
     pub fn unfinished(&self, ctx: &Ctx) -> Vec<String> {
-        let Some(life) = self.life.as_ref().filter(|life| life.up.is_some()) else {
+        let Some(incarnation) = self
+            .incarnation
+            .as_ref()
+            .filter(|incarnation| incarnation.up.is_some())
+        else {
             return vec!["the node is not up".into()];
         };
-        let proposals = life
+        let proposals = incarnation
             .proposers
             .values()
             .map(|one| one.core.pending().commands);
@@ -273,10 +283,10 @@ impl Process {
         let counts = [
             ("lease", usize::from(!self.has_lease(ctx))),
             ("proposals", proposals.sum()),
-            ("barriers", life.barrier.waiting()),
-            ("kicks", life.kicks.unfinished()),
+            ("barriers", incarnation.barrier.waiting()),
+            ("kicks", incarnation.kicks.unfinished()),
             ("indexes", self.applied_waits.len()),
-            ("frames", life.links.held.len()),
+            ("frames", incarnation.links.held.len()),
             (
                 "notices to previous homes",
                 groups
@@ -286,6 +296,6 @@ impl Process {
         ];
         let pending = counts.into_iter().filter(|(_, count)| *count > 0);
         let pending = pending.map(|(what, count)| format!("waits for {count} {what}"));
-        pending.chain(life.sessions.unfinished()).collect()
+        pending.chain(incarnation.sessions.unfinished()).collect()
     }
 }

@@ -54,13 +54,13 @@ impl Process {
     }
 
     pub fn renew_tick(&mut self, ctx: &mut Ctx) {
-        let tick = self.life().renewer.tick;
+        let tick = self.incarnation().renewer.tick;
         self.later(ctx, tick, Self::renew_tick);
         let (leader, applied) = (self.leader(ctx, GroupId::META), self.meta_applied());
         let unreached = self
             .meta()
             .unreached(id_of(self.idx), |node| self.reaches(ctx, node));
-        let renewer = &mut self.life().renewer;
+        let renewer = &mut self.incarnation().renewer;
         let Some((to, mut request)) = renewer.poll_request(leader, applied, &unreached) else {
             return;
         };
@@ -74,9 +74,12 @@ impl Process {
     }
 
     fn renewed(&mut self, ctx: &mut Ctx, sent_ns: u64, response: Option<RenewResponse>) {
-        let (life, meta) = self.life_and_meta();
-        let is_up = || meta.is_up(life.me);
-        match life.renewer.handle_response(sent_ns, response, is_up) {
+        let (incarnation, meta) = self.incarnation_and_meta();
+        let is_up = || meta.is_up(incarnation.me);
+        match incarnation
+            .renewer
+            .handle_response(sent_ns, response, is_up)
+        {
             Renewed::Granted(lease) => {
                 self.step_barrier(ctx, |core, _| core.handle_lowest(lease.lowest_applied));
                 self.step_kicks(ctx, |core, _| core.handle_lease(lease));
@@ -106,9 +109,11 @@ impl Process {
         let (Some(me), applied) = (self.me(), self.meta_applied()) else {
             return;
         };
-        let (life, meta) = self.life_and_meta();
-        if let Some(deadline) = life.renewer.poll_deadline(applied, || meta.is_up(me))
-            && !life.standing.is_retired
+        let (incarnation, meta) = self.incarnation_and_meta();
+        if let Some(deadline) = incarnation
+            .renewer
+            .poll_deadline(applied, || meta.is_up(me))
+            && !incarnation.standing.is_retired
         {
             self.lease = self.lease.max(deadline);
             ctx.oracle.lease(self.idx, me, self.lease);

@@ -47,8 +47,8 @@ impl Links {
 
 impl Process {
     pub fn forward(&mut self, ctx: &mut Ctx, to: NodeRef, forward: Forward, placing: u64) {
-        let ((life, meta), mut is_new) = (self.life_and_meta(), false);
-        let older = life.links.outgoing.open(to, meta, || {
+        let ((incarnation, meta), mut is_new) = (self.incarnation_and_meta(), false);
+        let older = incarnation.links.outgoing.open(to, meta, || {
             is_new = true;
             RefCell::new(Link {
                 to,
@@ -57,10 +57,13 @@ impl Process {
                 is_open: false,
             })
         });
-        match life.links.outgoing.get(to) {
+        match incarnation.links.outgoing.get(to) {
             Some(link) => {
-                ctx.oracle
-                    .linked(life.me, to, message_of(&forward.payload).unwrap_or(0));
+                ctx.oracle.linked(
+                    incarnation.me,
+                    to,
+                    message_of(&forward.payload).unwrap_or(0),
+                );
                 link.borrow_mut().sender.push(forward, Some(placing));
             }
             None => self.one_enqueued(ctx, placing),
@@ -72,9 +75,9 @@ impl Process {
     }
 
     pub fn end_links(&mut self, ctx: &mut Ctx) {
-        let (life, meta) = self.life_and_meta();
-        life.links.inbox.handle_meta(meta);
-        let gone = life.links.outgoing.handle_meta(meta);
+        let (incarnation, meta) = self.incarnation_and_meta();
+        incarnation.links.inbox.handle_meta(meta);
+        let gone = incarnation.links.outgoing.handle_meta(meta);
         self.end_all(ctx, gone);
     }
 
@@ -87,12 +90,12 @@ impl Process {
     }
 
     fn link(&self, is_target: impl Fn(&Link) -> bool) -> Option<RefMut<'_, Link>> {
-        let links = self.life.as_ref()?.links.outgoing.iter();
+        let links = self.incarnation.as_ref()?.links.outgoing.iter();
         links.map(RefCell::borrow_mut).find(|link| is_target(link))
     }
 
     fn connect_link(&mut self, ctx: &mut Ctx, to: NodeRef) {
-        let (me, number) = (self.life().me, ctx.next_id());
+        let (me, number) = (self.incarnation().me, ctx.next_id());
         let Some(mut link) = self.link(|link| link.to == to && link.connection == 0) else {
             return;
         };
@@ -147,7 +150,7 @@ impl Process {
 
     pub fn accept_link(&mut self, ctx: &mut Ctx, number: u64, sender: NodeRef, first: &LinkFrame) {
         let reply = self.me().and_then(|me| {
-            let (Incarnation { links, .. }, meta) = self.life_and_meta();
+            let (Incarnation { links, .. }, meta) = self.incarnation_and_meta();
             let (caller, reply) = links.inbox.handle_connect(me, sender, first, meta).ok()?;
             links.callers.insert(number, caller);
             Some(reply)
@@ -157,7 +160,10 @@ impl Process {
 
     pub fn take_frame(&mut self, ctx: &mut Ctx, (from, number): Asker, frame: LinkFrame) {
         // A connection ends with the incarnation that accepted it.
-        let links = self.life.as_mut().map(|life| &mut life.links);
+        let links = self
+            .incarnation
+            .as_mut()
+            .map(|incarnation| &mut incarnation.links);
         match links.filter(|links| links.callers.contains_key(&number)) {
             Some(links) => links.held.push_back((number, frame)),
             None => self.reply_on_link(ctx, (from, number), None),
@@ -178,9 +184,10 @@ impl Process {
             return;
         };
         while self.has_lease(ctx)
-            && let Some((number, frame)) = self.life().links.held.pop_front()
+            && let Some((number, frame)) = self.incarnation().links.held.pop_front()
         {
-            let (Links { inbox, callers, .. }, mut arrived) = (&mut self.life().links, Vec::new());
+            let (Links { inbox, callers, .. }, mut arrived) =
+                (&mut self.incarnation().links, Vec::new());
             let (from, sender) = (&callers[&number], callers[&number].sender);
             let reply = inbox.handle_frame(from, frame, |forward, _| {
                 arrived.push(forward);
@@ -195,7 +202,13 @@ impl Process {
             }
             self.reply_on_link(ctx, (ctx.node_of(sender.node), number), reply);
         }
-        for mut link in self.life().links.outgoing.iter().map(RefCell::borrow_mut) {
+        for mut link in self
+            .incarnation()
+            .links
+            .outgoing
+            .iter()
+            .map(RefCell::borrow_mut)
+        {
             while link.is_open
                 && let Some(frame) = link.sender.next_frame()
             {

@@ -112,7 +112,7 @@ impl Process {
                 self.open_replica(ctx, group);
                 if let Some(me) = self.me() {
                     let settled_ms = barrier_max(ctx.down_after(idx)).as_millis() as u64;
-                    self.life()
+                    self.incarnation()
                         .duties
                         .insert(group, Duties::new(group, me, settled_ms));
                 }
@@ -133,10 +133,10 @@ impl Process {
         if let Some(replica) = self.replicas.remove(&group) {
             self.retire_replica(ctx, group, replica);
         }
-        if let Some(life) = &mut self.life {
-            life.duties.remove(&group);
-            life.standing.catching_up.remove(&group);
-            if life.standing.caught_up.remove(&group) {
+        if let Some(incarnation) = &mut self.incarnation {
+            incarnation.duties.remove(&group);
+            incarnation.standing.catching_up.remove(&group);
+            if incarnation.standing.caught_up.remove(&group) {
                 self.restart_polls(ctx);
             }
         }
@@ -153,15 +153,16 @@ impl Process {
 
     fn growing(&mut self, ctx: &Ctx) -> Vec<GroupId> {
         let status = ctx.status(GroupId::META, self.idx);
-        let (life, meta) = self.life_and_meta();
-        life.standing.readiness.growing(meta, &status)
+        let (incarnation, meta) = self.incarnation_and_meta();
+        incarnation.standing.readiness.growing(meta, &status)
     }
 
     fn behind(&mut self) -> Vec<GroupId> {
-        let (life, meta) = self.life_and_meta();
-        life.standing
+        let (incarnation, meta) = self.incarnation_and_meta();
+        incarnation
+            .standing
             .readiness
-            .behind(meta, &life.standing.caught_up)
+            .behind(meta, &incarnation.standing.caught_up)
     }
 
     fn catch_up(&mut self, ctx: &mut Ctx) {
@@ -169,9 +170,9 @@ impl Process {
             ctx.oracle.note(Situation::Growing);
         }
         for group in self.behind() {
-            if self.life().standing.catching_up.insert(group) {
+            if self.incarnation().standing.catching_up.insert(group) {
                 let then = self.scoped(move |this, ctx, is_current: bool| {
-                    let standing = &mut this.life().standing;
+                    let standing = &mut this.incarnation().standing;
                     if standing.catching_up.remove(&group) && is_current {
                         standing.caught_up.insert(group);
                         this.notify(group, None);
@@ -277,15 +278,15 @@ impl Process {
 
     /// Proposes commands, unless earlier ones are in flight. The callers repeat them.
     fn propose_changes(&mut self, ctx: &mut Ctx, commands: impl IntoIterator<Item = Command>) {
-        if self.me().is_none() || self.life().standing.is_proposing {
+        if self.me().is_none() || self.incarnation().standing.is_proposing {
             return;
         }
         for command in commands {
             let idx = self.idx;
             ctx.note(|| format!("node {idx} proposes {command:?}"));
-            self.life().standing.is_proposing = true;
+            self.incarnation().standing.is_proposing = true;
             self.propose_meta(ctx, command, |this, _, _| {
-                this.life().standing.is_proposing = false
+                this.incarnation().standing.is_proposing = false
             });
         }
     }
@@ -323,10 +324,10 @@ impl Process {
         if is_leaving
             && !votes
             && holds_nothing(me, meta.placement())
-            && !std::mem::replace(&mut self.life().standing.is_retired, true)
+            && !std::mem::replace(&mut self.incarnation().standing.is_retired, true)
         {
             self.lease = 0;
-            ctx.oracle.lease(self.idx, self.life().me, 0);
+            ctx.oracle.lease(self.idx, self.incarnation().me, 0);
             self.propose_meta(ctx, Command::Forget(Forget { node_id: me.0 }), ignore);
         }
     }

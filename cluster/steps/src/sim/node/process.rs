@@ -38,7 +38,7 @@ pub struct Process {
     /// The end of the lease on the boot clock, or 0.
     pub lease: u64,
     pub time_syncs: BTreeMap<GroupId, Syncing>,
-    pub life: Option<Incarnation>,
+    pub incarnation: Option<Incarnation>,
     /// The keys of the wills that were delivered here.
     pub outbox_keys: OutboxKeys,
     pub membership_changed: bool,
@@ -62,7 +62,7 @@ impl Process {
             lease_read: 0,
             lease: 0,
             time_syncs: BTreeMap::new(),
-            life: None,
+            incarnation: None,
             outbox_keys: OutboxKeys::default(),
             membership_changed: true,
             proposals: BTreeMap::new(),
@@ -199,7 +199,7 @@ impl Process {
 
     /// Wraps a callback, so that it does nothing once the current incarnation has ended.
     pub fn scoped<T: 'static>(&self, then: impl Then<T>) -> Callback<T> {
-        let current = |this: &Process| this.life.as_ref().map(|life| life.me);
+        let current = |this: &Process| this.incarnation.as_ref().map(|incarnation| incarnation.me);
         let me = current(self);
         Box::new(move |this: &mut Process, ctx: &mut Ctx, value| {
             if me.is_some() && current(this) == me {

@@ -93,7 +93,7 @@ impl Process {
         command: Bytes,
         then: impl Then<Reply>,
     ) -> u64 {
-        let Incarnation { me, proposers, .. } = self.life();
+        let Incarnation { me, proposers, .. } = self.incarnation();
         let proposer = proposers
             .entry((group, stream))
             .or_insert_with(|| Proposer {
@@ -112,19 +112,21 @@ impl Process {
     }
 
     pub fn send_batches(&mut self, ctx: &mut Ctx) {
-        let Some(life) = &mut self.life else { return };
+        let Some(incarnation) = &mut self.incarnation else {
+            return;
+        };
         let mut batches = Vec::new();
-        for (key, proposer) in &mut life.proposers {
+        for (key, proposer) in &mut incarnation.proposers {
             while let Some(batch) = proposer.core.poll_send() {
                 batches.push((*key, batch));
             }
         }
         for (key @ (group, stream), batch) in batches {
             let (leader, sequence) = (self.leader(ctx, group), batch.sequence);
-            let (life, meta) = self.life_and_meta();
-            let target = &life.proposers[&key].target;
-            let to =
-                leader.or_else(|| target.guess(life.me.node, group, meta, ctx.rng.next() as u32));
+            let (incarnation, meta) = self.incarnation_and_meta();
+            let target = &incarnation.proposers[&key].target;
+            let to = leader
+                .or_else(|| target.guess(incarnation.me.node, group, meta, ctx.rng.next() as u32));
             let to = to.expect("each group has several replicas");
             let request = Body::ProposeRequest(ProposeRequest {
                 first: false,
@@ -155,7 +157,7 @@ impl Process {
         sequence: u64,
         body: Option<Body>,
     ) {
-        let (me, proposer) = (self.life().me, self.proposer(group, stream));
+        let (me, proposer) = (self.incarnation().me, self.proposer(group, stream));
         let reply = proposer.target.handle_response(match body {
             Some(Body::ProposeResponse(response)) => Some(response),
             _ => None,
@@ -181,7 +183,7 @@ impl Process {
     }
 
     fn proposer(&mut self, group: GroupId, stream: BatchStream) -> &mut Proposer {
-        self.life()
+        self.incarnation()
             .proposers
             .get_mut(&(group, stream))
             .expect("the proposer has sent a batch")

@@ -18,8 +18,8 @@ use prost::Message;
 use super::process::{Asker, Process, Then};
 use super::replicas::Replica;
 use crate::clients::remote::{
-    AGAIN, ANSWER_WITHIN, APPLIED_WITHIN, Fetched, NEWS_EVERY, Reading, Rest, Source, decode_copy,
-    encode_copy,
+    AGAIN, ANSWER_WITHIN, APPLIED_WITHIN, Fetched, Reading, Rest, Source, UPDATES_EVERY,
+    decode_copy, encode_copy,
 };
 use crate::sim::oracle::members::Situation;
 use crate::sim::world::ctx::{Ctx, id_of};
@@ -35,7 +35,7 @@ pub struct RemoteReads {
     source: Source,
     /// The number of the current poll. The answers to other polls are dropped, as for a cancelled future.
     poll: u64,
-    /// The highest index that came with news. Only the oracle reads it.
+    /// The highest index that came with updates. Only the oracle reads it.
     heard: u64,
     /// The highest epoch that the group has named to this node.
     pub last_epoch: u64,
@@ -64,9 +64,9 @@ pub struct Polls {
 }
 
 impl Polls {
-    pub fn note(&self, state: &GroupState, news: &[Arc<[u8]>]) {
+    pub fn note(&self, state: &GroupState, updates: &[Arc<[u8]>]) {
         let home = |client: &Arc<[u8]>| Some((state.home_of(client)?.node, Arc::clone(client)));
-        self.core.note(news.iter().filter_map(home));
+        self.core.note(updates.iter().filter_map(home));
     }
 }
 
@@ -171,10 +171,10 @@ impl Process {
         );
     }
 
-    /// Forgets the readers of closed connections, and checks those that wait for news from other nodes.
+    /// Forgets the readers of closed connections, and checks those that wait for updates from other nodes.
     pub fn check_readers(&mut self, ctx: &mut Ctx) {
         for group in (1..ctx.logs.len() as u32).map(GroupId) {
-            let connected = self.life().sessions.connected.values();
+            let connected = self.incarnation().sessions.connected.values();
             let open: Vec<_> = connected.map(|one| (one.client, one.epoch)).collect();
             let readers = &mut self.reads(group).readers;
             readers.retain(|epoch, reader| open.contains(&(reader.client, *epoch)));
@@ -193,14 +193,14 @@ impl Process {
         }
     }
 
-    // ---- news ----
+    // ---- updates ----
 
     /// Notifies the connections of these clients of a group. `None` notifies all.
     pub fn notify(&mut self, group: GroupId, clients: Option<&[Arc<[u8]>]>) {
         let reads = self
-            .life
+            .incarnation
             .as_mut()
-            .and_then(|life| life.remote.get_mut(&group));
+            .and_then(|incarnation| incarnation.remote.get_mut(&group));
         for reader in reads
             .into_iter()
             .flat_map(|reads| reads.readers.values_mut())
@@ -215,36 +215,47 @@ impl Process {
     /// Polls each group whose local replica has not caught up. Cancels the polls in flight.
     pub fn restart_polls(&mut self, ctx: &mut Ctx) {
         if ctx.operator.is_some() {
-            (1..ctx.logs.len() as u32).for_each(|group| self.poll_news(ctx, GroupId(group)));
+            (1..ctx.logs.len() as u32).for_each(|group| self.poll_updates(ctx, GroupId(group)));
         }
     }
 
-    fn poll_news(&mut self, ctx: &mut Ctx, group: GroupId) {
+    fn poll_updates(&mut self, ctx: &mut Ctx, group: GroupId) {
         let number = ctx.next_id();
         self.reads(group).poll = number;
-        if self.life().standing.caught_up.contains(&group) {
+        if self.incarnation().standing.caught_up.contains(&group) {
             return;
         }
         let again = move |this: &mut Process, ctx: &mut Ctx| {
             if this.reads(group).poll == number {
-                this.poll_news(ctx, group);
+                this.poll_updates(ctx, group);
             }
         };
         let Some(to) = self.choose_source(ctx, group) else {
             return self.later(ctx, AGAIN, again);
         };
-        let request = request(group, 0, Ask::News(self.reads(group).source.begin_poll(to)));
-        self.ask_replica(ctx, to, request, NEWS_EVERY, move |this, ctx, news| {
-            let reads = this.reads(group);
-            let Some(news) = news.filter(|_| reads.poll == number) else {
-                return this.later(ctx, AGAIN, again);
-            };
-            reads.source.handle_news(to, news.index);
-            reads.heard = reads.heard.max(news.index);
-            let clients: Vec<Arc<[u8]>> = news.clients.iter().map(|id| (**id).into()).collect();
-            this.notify(group, (!news.all).then_some(&clients));
-            again(this, ctx);
-        });
+        let request = request(
+            group,
+            0,
+            Ask::Updates(self.reads(group).source.begin_poll(to)),
+        );
+        self.ask_replica(
+            ctx,
+            to,
+            request,
+            UPDATES_EVERY,
+            move |this, ctx, updates| {
+                let reads = this.reads(group);
+                let Some(updates) = updates.filter(|_| reads.poll == number) else {
+                    return this.later(ctx, AGAIN, again);
+                };
+                reads.source.handle_updates(to, updates.index);
+                reads.heard = reads.heard.max(updates.index);
+                let clients: Vec<Arc<[u8]>> =
+                    updates.clients.iter().map(|id| (**id).into()).collect();
+                this.notify(group, (!updates.all).then_some(&clients));
+                again(this, ctx);
+            },
+        );
     }
 
     fn choose_source(&mut self, ctx: &Ctx, group: GroupId) -> Option<NodeId> {
@@ -284,7 +295,7 @@ impl Process {
     }
 
     pub fn reads(&mut self, group: GroupId) -> &mut RemoteReads {
-        self.life().remote.entry(group).or_default()
+        self.incarnation().remote.entry(group).or_default()
     }
 
     // ---- the replica's side ----
@@ -295,18 +306,22 @@ impl Process {
             return self.respond(ctx, asker, None);
         };
         match request.ask {
-            Some(Ask::News(asked)) => {
+            Some(Ask::Updates(asked)) => {
                 let polls = Rc::clone(&replica.polls.core);
-                let news = async move {
-                    let news = polls.news(id_of(asker.0), asked.begins).await;
+                let updates = async move {
+                    let updates = polls.updates(id_of(asker.0), asked.begins).await;
                     SessionsResponse {
-                        clients: news.clients.iter().map(|id| id.to_vec().into()).collect(),
-                        all: news.all,
+                        clients: updates
+                            .clients
+                            .iter()
+                            .map(|id| id.to_vec().into())
+                            .collect(),
+                        all: updates.all,
                         ..SessionsResponse::default()
                     }
                 };
-                replica.polls.waiting.insert(asker, news.boxed_local());
-                self.after(ctx, NEWS_EVERY, move |this, ctx| {
+                replica.polls.waiting.insert(asker, updates.boxed_local());
+                self.after(ctx, UPDATES_EVERY, move |this, ctx| {
                     this.answer_poll(ctx, group, asker, SessionsResponse::default());
                 });
             }
@@ -328,25 +343,35 @@ impl Process {
     pub fn answer_polls(&mut self, ctx: &mut Ctx) {
         let mut answers = Vec::new();
         for (group, replica) in &mut self.replicas {
-            for (asker, news) in &mut replica.polls.waiting {
-                answers.extend(news.now_or_never().map(|news| (*group, *asker, news)));
+            for (asker, updates) in &mut replica.polls.waiting {
+                answers.extend(
+                    updates
+                        .now_or_never()
+                        .map(|updates| (*group, *asker, updates)),
+                );
             }
         }
-        for (group, asker, news) in answers {
-            self.answer_poll(ctx, group, asker, news);
+        for (group, asker, updates) in answers {
+            self.answer_poll(ctx, group, asker, updates);
         }
     }
 
-    fn answer_poll(&mut self, ctx: &mut Ctx, group: GroupId, asker: Asker, news: SessionsResponse) {
+    fn answer_poll(
+        &mut self,
+        ctx: &mut Ctx,
+        group: GroupId,
+        asker: Asker,
+        updates: SessionsResponse,
+    ) {
         if let Some(replica) = self.replicas.get_mut(&group)
             && replica.polls.waiting.remove(&asker).is_some()
         {
             let index = replica.applied;
-            self.respond_late(ctx, asker, Some(SessionsResponse { index, ..news }));
+            self.respond_late(ctx, asker, Some(SessionsResponse { index, ..updates }));
         }
     }
 
-    /// Each request has its own task, so news and pages may overtake each other.
+    /// Each request has its own task, so updates and pages may overtake each other.
     fn respond_late(&mut self, ctx: &mut Ctx, asker: Asker, response: Option<SessionsResponse>) {
         let delay = Duration::from_nanos(ctx.rng.below(30 * MS));
         self.after(ctx, delay, move |this, ctx| {
@@ -359,7 +384,10 @@ impl Process {
         for asker in replica.polls.waiting.into_keys() {
             self.respond(ctx, asker, None);
         }
-        let reads = self.life.as_ref().and_then(|life| life.remote.get(&group));
+        let reads = self
+            .incarnation
+            .as_ref()
+            .and_then(|incarnation| incarnation.remote.get(&group));
         if reads.is_some_and(|reads| !reads.readers.is_empty()) {
             ctx.oracle.note(Situation::MovedUnderConnection);
         }

@@ -99,7 +99,7 @@ impl Process {
         };
         let mut reply = Bytes::new();
         let mut applied = Applied::default();
-        let (mut news, mut ended_shares) = (Vec::new(), Vec::new());
+        let (mut updates, mut ended_shares) = (Vec::new(), Vec::new());
         if let Some(data) = &entry.data {
             match &mut replica.state {
                 State::Meta(meta) => {
@@ -116,8 +116,8 @@ impl Process {
                         .expect("the entry is valid");
                     state.check_invariants();
                     applied.add(&mut effects);
-                    (news, ended_shares) = (effects.news, effects.ended_shares);
-                    replica.polls.note(state, &news);
+                    (updates, ended_shares) = (effects.updates, effects.ended_shares);
+                    replica.polls.note(state, &updates);
                 }
             }
             replica.time.moved_at(replica.time_ms(), at);
@@ -129,7 +129,7 @@ impl Process {
             self.save_snapshot(ctx, group);
         }
         self.answer_entry(ctx, group, index, entry.term, reply);
-        self.notify(group, Some(&news));
+        self.notify(group, Some(&updates));
         self.shares_ended(group, ended_shares);
         self.step_duties(ctx, group, |duties, meta| {
             duties.handle_applied(applied, |node| meta.is_gone(node));

@@ -5,7 +5,7 @@ pub mod committed;
 pub mod durable;
 pub mod jobs;
 pub mod members;
-pub mod news;
+pub mod updates;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +123,7 @@ pub struct Oracle {
     pub jobs: jobs::Jobs,
     pub counts: Counts,
     pub situations: members::Situations,
-    pub offers: news::Offers,
+    pub offers: updates::Offers,
 }
 
 /// Event counts. They show that the simulation had enough activity to test the promises.

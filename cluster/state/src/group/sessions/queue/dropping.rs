@@ -3,9 +3,9 @@
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Overflow, QueueLimits};
 
-use super::{Copy, Queue};
+use super::{Queue, QueueEntry};
+use crate::group::sessions::ceiling::Cut;
 use crate::group::sessions::counts::{Counts, Dropped};
-use crate::group::sessions::room::Cut;
 
 /// Minimum state time between two scans for expired copies.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
@@ -18,7 +18,7 @@ impl Queue {
     /// Adds a copy. The limits may drop this copy or older copies. Returns `true` if the copy was added.
     pub fn push(
         &mut self,
-        copy: Copy,
+        copy: QueueEntry,
         limits: &QueueLimits,
         is_connected: bool,
         level: FeatureLevel,
@@ -130,7 +130,7 @@ impl Queue {
     }
 
     /// Takes an unsent copy that has left the queue out of the sums.
-    fn forget(&mut self, copy: &Copy, counts: &mut Counts) {
+    fn forget(&mut self, copy: &QueueEntry, counts: &mut Counts) {
         self.undone -= 1;
         self.unreceived -= u32::from(copy.is_unreceived());
         self.release(copy.message.as_deref(), counts);

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use flotte_proto::{Fate, Measure, QueueLimits};
 use smallvec::SmallVec;
 
-pub use super::copy::QueuedCopy;
-pub(super) use super::copy::{Copy, Ids, Stage};
 use super::counts::{Counts, Dropped};
+pub use super::entry::QueuedCopy;
+pub(super) use super::entry::{Ids, QueueEntry, Stage};
 use super::message::Stored;
 use crate::cow_deque::CowDeque;
 
@@ -27,7 +27,7 @@ const BUSY_CAPACITY: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Queue {
     /// The first copy is never `Done`.
-    copies: CowDeque<Copy>,
+    copies: CowDeque<QueueEntry>,
     /// The sequence number of the first copy, or of the next copy if the queue is empty.
     first: u64,
     /// Copies below this sequence number may have been sent on previous connections.
@@ -107,7 +107,7 @@ impl Queue {
         self.first + self.copies.len() as u64
     }
 
-    pub fn copies(&self) -> &CowDeque<Copy> {
+    pub fn copies(&self) -> &CowDeque<QueueEntry> {
         &self.copies
     }
 
@@ -145,7 +145,7 @@ impl Queue {
     }
 
     /// Returns the copy with this sequence number, if it is still in the queue.
-    pub fn copy(&self, sequence: u64) -> Option<&Copy> {
+    pub fn copy(&self, sequence: u64) -> Option<&QueueEntry> {
         let at = sequence.checked_sub(self.first)?;
         self.copies.get(usize::try_from(at).ok()?)
     }
@@ -173,7 +173,7 @@ impl Queue {
     pub fn close_gaps(&mut self) -> Vec<u64> {
         let places = self.sent_places();
         let sent = (self.first..).zip(self.copies.drain(0..places));
-        let (old, kept): (Vec<u64>, Vec<Copy>) =
+        let (old, kept): (Vec<u64>, Vec<QueueEntry>) =
             sent.filter(|(_, copy)| copy.stage != Stage::Done).unzip();
         self.first = self.sent_end - old.len() as u64;
         for copy in kept.into_iter().rev() {
@@ -291,7 +291,7 @@ impl Queue {
     }
 
     /// Appends a copy, whatever the limits are.
-    pub fn append(&mut self, copy: Copy, counts: &mut Counts) {
+    pub fn append(&mut self, copy: QueueEntry, counts: &mut Counts) {
         if let Some(message) = &copy.message {
             self.bytes += message.held_bytes();
             self.resident_bytes += message.resident_bytes();
@@ -321,7 +321,7 @@ impl Queue {
     }
 }
 
-fn bytes_of(copy: &Copy) -> u64 {
+fn bytes_of(copy: &QueueEntry) -> u64 {
     copy.message
         .as_ref()
         .map_or(0, |message| message.held_bytes())
@@ -336,12 +336,12 @@ mod tests {
 
     const LEVEL: FeatureLevel = FeatureLevel::KNOWN;
 
-    fn copy(expiry_ms: Option<u64>) -> Copy {
+    fn copy(expiry_ms: Option<u64>) -> QueueEntry {
         let message = Publication {
             expiry_ms,
             ..Publication::default()
         };
-        Copy {
+        QueueEntry {
             message: Some(Arc::new(Stored::new(&message, 0))),
             ids: Ids::None,
             qos: 1,
@@ -388,7 +388,7 @@ mod tests {
             };
             let (mut queue, mut counts) = (Queue::default(), Counts::default());
             for now_ms in 1..=4 {
-                let copy = Copy {
+                let copy = QueueEntry {
                     message: Some(Arc::new(Stored::new(&Publication::default(), now_ms))),
                     ..copy(None)
                 };

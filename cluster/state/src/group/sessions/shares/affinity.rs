@@ -76,7 +76,7 @@ impl Share {
 
     /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
     /// The queue cannot drop them itself, so one silent member would fill it for all others.
-    pub fn make_room_among_passed(
+    pub fn make_space_among_passed(
         &mut self,
         bytes: u64,
         limits: QueueLimits,

@@ -9,7 +9,7 @@ use flotte_proto::{BackupMember, BackupShare, JoinShare, QueueLimits, ShareStrat
 use super::Shares;
 use super::member::{Member, Terms};
 use super::share::Share;
-use crate::group::sessions::queue::{Copy, Queue};
+use crate::group::sessions::queue::{Queue, QueueEntry};
 use crate::group::sessions::watch::{Notes, SeenMove, Watch};
 use crate::group::sessions::{Captured, Counts, PayloadFiles};
 
@@ -115,7 +115,7 @@ impl FrozenShares {
             let numbered = (queue.first()..).zip(queue.copies().iter());
             let waiting = numbered.filter(|(_, copy)| copy.message.is_some());
             let place = |identity| (Arc::clone(&text), version, identity);
-            let is_unmoved = |(_, copy): &(u64, &Copy)| {
+            let is_unmoved = |(_, copy): &(u64, &QueueEntry)| {
                 // Only a pending move removes a message. If a finished move left its message here, the session refused it.
                 self.moves.get(&place(identity(copy))).is_none_or(|seen| {
                     has_arrived(&seen.client, seen.key) && !self.pending.contains(&seen.key)
@@ -168,7 +168,7 @@ impl Member {
 }
 
 /// Identifies the message of a copy for as long as the copy is held. Its sequence can change: see `gaps`.
-fn identity(copy: &Copy) -> usize {
+fn identity(copy: &QueueEntry) -> usize {
     let message = copy.message.as_ref();
     message.map_or(0, |message| Arc::as_ptr(message).addr())
 }

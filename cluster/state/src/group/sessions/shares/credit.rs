@@ -34,8 +34,10 @@ impl Share {
                 self.members[at].remove(number);
                 self.returned.insert(sequence);
             }
-            // The member's node has ignored all news since it proposed this.
-            context.news.push(Arc::clone(&self.members[at].watcher_key));
+            // The member's node has ignored all updates since it proposed this.
+            context
+                .updates
+                .push(Arc::clone(&self.members[at].watcher_key));
             // Otherwise all lanes would try the same member next.
             self.turn = random as usize % self.members.len();
         }

@@ -6,7 +6,7 @@ use flotte_proto::{Fate, Overflow, Publication};
 
 use super::super::counts::Dropped;
 use super::super::enqueuing::qos0_limits;
-use super::super::queue::{Copy, Ids, Stage};
+use super::super::queue::{Ids, QueueEntry, Stage};
 use super::super::{Enqueued, Stored};
 use super::share::{Share, ShareContext};
 
@@ -18,7 +18,7 @@ impl Share {
     /// Queues a message. The result tells whether the publisher must be notified of a rejection.
     pub fn enqueue(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
         let is_full = || {
-            let limits = qos0_limits(self.limits_within(context.room), message);
+            let limits = qos0_limits(self.limits_within(context.ceiling), message);
             self.queue.len() > 0 && self.queue.is_full_for(Stored::bytes_of(message), &limits)
         };
         if self.only_orders(message) && is_full() {
@@ -40,7 +40,7 @@ impl Share {
                 context,
             );
         }
-        let copy = Copy {
+        let copy = QueueEntry {
             message: Some(Arc::new(Stored::with_files(
                 message,
                 context.now_ms,
@@ -53,8 +53,8 @@ impl Share {
             is_assigned: false,
         };
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
-        let limits = self.limits_within(context.room);
-        self.make_room_among_passed(bytes, limits, context);
+        let limits = self.limits_within(context.ceiling);
+        self.make_space_among_passed(bytes, limits, context);
         self.drop_refused(bytes, context);
         // Assigned messages stay. The others may be dropped to free space.
         let is_in = self.queue.push(
@@ -69,7 +69,7 @@ impl Share {
         Enqueued {
             is_matched: true,
             is_refused: !is_in && self.limits.overflow() == Overflow::Refuse,
-            news: Vec::new(),
+            updates: Vec::new(),
         }
     }
 

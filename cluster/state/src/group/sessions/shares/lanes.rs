@@ -3,7 +3,7 @@
 //! their messages, with or without members, until the home group has said that their *generation* has ended.
 
 use bytes::Bytes;
-use flotte_proto::{BackupMember, BackupShare, LaneMark, SetLane, ShareLane};
+use flotte_proto::{BackupMember, BackupShare, LaneProgress, SetLane, ShareLane};
 
 use super::share::Share;
 use super::{Apply, Shares};
@@ -86,11 +86,11 @@ impl Shares {
         })
     }
 
-    /// The mark of this group's lane of a share, if the lane may belong to an ended queue that live members have never joined. It
+    /// The progress of this group's lane of a share, if the lane may belong to an ended queue that live members have never joined. It
     /// then has no members, or only offline members that it has given nothing.
-    pub fn unattended(&self, text: &[u8]) -> Option<LaneMark> {
+    pub fn unattended(&self, text: &[u8]) -> Option<LaneProgress> {
         let share = self.all.get(str::from_utf8(text).ok()?)?;
-        share.mark().filter(|mark| match mark.sent_end {
+        share.progress().filter(|progress| match progress.sent_end {
             0 => share.members.iter().all(|one| one.node.is_none()),
             _ => share.members.is_empty(),
         })
@@ -110,8 +110,8 @@ impl Share {
     }
 
     /// How far this lane has come, if its home is another group.
-    pub fn mark(&self) -> Option<LaneMark> {
-        self.other_lane().map(|lane| LaneMark {
+    pub fn progress(&self) -> Option<LaneProgress> {
+        self.other_lane().map(|lane| LaneProgress {
             generation: lane.generation,
             version: self.version,
             sent_end: self.queue.sent_end(),

@@ -1,17 +1,17 @@
-//! Lets the rules and the room of the group reach the queues of shared subscriptions.
+//! Lets the rules and the ceiling of the group reach the queues of shared subscriptions.
 
 use flotte_proto::{Overflow, QueueLimits};
 
 use super::Shares;
 use super::share::Share;
 use crate::group::sessions::Counts;
-use crate::group::sessions::room::{Candidate, Cut, Room};
+use crate::group::sessions::ceiling::{Candidate, Ceiling, Cut};
 use crate::group::{QueueOwner, QueueRules};
 
 impl Share {
     /// The limits for the next message.
-    pub(super) fn limits_within(&self, room: Room) -> QueueLimits {
-        room.narrow(self.limits, &self.queue, || self.is_read())
+    pub(super) fn limits_within(&self, ceiling: Ceiling) -> QueueLimits {
+        ceiling.narrow(self.limits, &self.queue, || self.is_read())
     }
 
     pub(super) fn is_read(&self) -> bool {

@@ -154,13 +154,13 @@ impl Member {
 
     /// Tells whether the member can take a message.
     pub fn has_capacity(&self) -> bool {
-        let has_room = match self.terms.lane_ids {
+        let has_space = match self.terms.lane_ids {
             0 => self.bytes < BYTES_MAX,
             _ => self.bytes < LANE_BYTES_MAX,
         };
         let is_ready = self.node.is_some() && self.stray_moves.is_empty();
         let has_credit = self.credit.is_none_or(|credit| credit.left > 0);
-        is_ready && has_credit && self.load() < self.terms.window.into() && has_room
+        is_ready && has_credit && self.load() < self.terms.window.into() && has_space
     }
 
     /// How many places of the window are used.

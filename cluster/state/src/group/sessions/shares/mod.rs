@@ -11,11 +11,11 @@ mod gaps;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod lanes;
+mod leader;
 mod legacy;
 mod limits;
 mod member;
 mod moves;
-mod moving;
 mod records;
 mod returned;
 mod share;
@@ -46,7 +46,7 @@ pub use summary::ShareQueue;
 
 use super::counts::Counts;
 use super::queue::QueuedCopy;
-use super::{Backlog, EndedBacklog, Enqueued, PayloadFiles, Room};
+use super::{Backlog, Ceiling, EndedBacklog, Enqueued, PayloadFiles};
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
@@ -64,7 +64,7 @@ pub struct Shares {
 
 /// The effects of a log entry on shares.
 #[derive(Debug, Default)]
-pub struct News {
+pub struct Updates {
     /// The watcher keys of members that have new messages.
     pub members: Vec<Arc<[u8]>>,
     /// There may be messages to move into sessions.
@@ -105,9 +105,9 @@ pub struct Apply<'a> {
     pub now_ms: u64,
     /// The feature level of the log entry.
     pub level: FeatureLevel,
-    pub room: Room,
+    pub ceiling: Ceiling,
     /// Collects who must be notified.
-    pub news: News,
+    pub updates: Updates,
 }
 
 impl Shares {
@@ -131,13 +131,13 @@ impl Shares {
             counts: apply.counts,
             now_ms: apply.now_ms,
             level: apply.level,
-            room: apply.room,
-            news: &mut apply.news.members,
+            ceiling: apply.ceiling,
+            updates: &mut apply.updates.members,
         };
         let result = change(share, &mut context);
         share.deal(&mut context);
         share.close_gaps(&mut self.moves);
-        apply.news.moves |= self.moves.last_key > last_key;
+        apply.updates.moves |= self.moves.last_key > last_key;
         Some(result)
     }
 
@@ -216,15 +216,15 @@ impl Shares {
         // Former members complete what they hold.
         let held: usize = share.former.values().map(|one| one.open.len()).sum();
         let messages = u64::from(share.queue.len()).saturating_sub(held as u64);
-        apply.news.ended_backlog = (messages > 0).then(|| EndedBacklog {
+        apply.updates.ended_backlog = (messages > 0).then(|| EndedBacklog {
             name: text.to_string(),
             is_shared: true,
             has_expired,
             messages,
         });
-        apply.news.ended = Some(EndedShareRecord {
+        apply.updates.ended = Some(EndedShareRecord {
             share: Bytes::copy_from_slice(text.as_bytes()),
-            lane: share.mark(),
+            lane: share.progress(),
             keys: share.keys.records().collect(),
             began: share.version,
             ended: 0,
@@ -440,7 +440,7 @@ impl Share {
                     let waits = self.returned.remove(sequence);
                     waits.then(|| self.queue.bytes_of(sequence))
                 });
-                context.news.push(Arc::clone(&member.watcher_key));
+                context.updates.push(Arc::clone(&member.watcher_key));
             }
         }
         if needs_queue(join) {

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::super::counts::Counts;
 use super::super::queue::{Queue, QueuedCopy};
-use super::super::{PayloadFiles, Room, Stored};
+use super::super::{Ceiling, PayloadFiles, Stored};
 use super::former::Former;
 use super::member::{Given, Member};
 use super::moves::{Move, Moves};
@@ -91,9 +91,9 @@ pub(super) struct ShareContext<'a> {
     /// State time.
     pub now_ms: u64,
     pub level: FeatureLevel,
-    pub room: Room,
+    pub ceiling: Ceiling,
     /// The watcher keys of members that have new messages.
-    pub news: &'a mut Vec<Arc<[u8]>>,
+    pub updates: &'a mut Vec<Arc<[u8]>>,
 }
 
 impl Share {
@@ -164,7 +164,7 @@ impl Share {
                 self.begin_move(at, sequence, context);
                 continue;
             }
-            context.news.push(Arc::clone(&member.watcher_key));
+            context.updates.push(Arc::clone(&member.watcher_key));
         }
     }
 
@@ -371,7 +371,9 @@ impl Share {
         if let Some(at) = place.filter(|at| self.members[*at].epoch == one.epoch) {
             if outcome.taken {
                 self.members[at].note_moved(one.number);
-                context.news.push(Arc::clone(&self.members[at].watcher_key));
+                context
+                    .updates
+                    .push(Arc::clone(&self.members[at].watcher_key));
             } else {
                 // The member's session group knows that the connection has ended.
                 self.members[at].settle(one.number);

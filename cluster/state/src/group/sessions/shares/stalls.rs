@@ -48,7 +48,7 @@ impl Share {
                 member.full_since_ms = context.now_ms;
             }
         }
-        let limits = self.limits_within(context.room);
+        let limits = self.limits_within(context.ceiling);
         let Some(at) = self.stalled(context.now_ms, self.queue.is_half_full(&limits)) else {
             return false;
         };

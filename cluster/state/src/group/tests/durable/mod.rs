@@ -1,12 +1,12 @@
 //! Tests of durable sessions, from CONNECT to their end.
 
 mod backup;
+mod ceiling;
 mod devices;
 mod ended_shares;
 mod lanes;
 mod late;
 mod refusals;
-mod room;
 
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, Overflow, Publication, QueueLimits, ReplayStep,
@@ -83,7 +83,7 @@ fn a_session_resumes_at_any_node_with_its_queued_messages() {
     let reply = SubscribeReply::decode(reply).unwrap();
     assert_eq!(reply.wants[0].wants(), Wants::Reliable);
     let (_, effects) = rig.enqueue(message("1"));
-    assert_eq!(effects.news.len(), 1);
+    assert_eq!(effects.updates.len(), 1);
     let close = Close {
         client: "c".into(),
         epoch: opened.epoch,
@@ -92,7 +92,7 @@ fn a_session_resumes_at_any_node_with_its_queued_messages() {
     };
     rig.run(A, Command::Close(close));
     let (reply, effects) = rig.enqueue(message("2"));
-    assert!(!reply.unmatched && effects.news.is_empty());
+    assert!(!reply.unmatched && effects.updates.is_empty());
     let back = rig.open(B, durable("c"));
     assert!(back.durable && back.session_present && back.former.is_none());
     assert_eq!(rig.depth("c"), Some(2));

@@ -11,7 +11,7 @@ use flotte_cluster_state::group::Unwanted;
 use flotte_proto::session_command::Command;
 use flotte_proto::{AskLane, Enqueue, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 
-use super::{filter_of, keeper_of};
+use super::{filter_of, home_of};
 use crate::duties::lanes::{doubtful, stale_routes};
 use crate::duties::shares::{self, ShareDuties};
 use crate::sim::node::process::{Process, ignore};
@@ -37,7 +37,7 @@ pub(super) struct Leading {
 impl Process {
     /// The local replica has ended these shares.
     pub fn shares_ended(&mut self, group: GroupId, ended: Vec<Unwanted>) {
-        if self.life.is_some() && !ended.is_empty() {
+        if self.incarnation.is_some() && !ended.is_empty() {
             self.share_duties(group).ended.extend(ended);
         }
     }
@@ -106,7 +106,7 @@ impl Process {
             .mended
             .insert(share.clone())
             .then_some(())?;
-        let home = keeper_of(ctx, filter_of(&share)?);
+        let home = home_of(ctx, filter_of(&share)?);
         let ask = Command::AskLane(AskLane {
             share: share.clone(),
         });

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::session::{PAGE, Session, delivery_of};
-use super::{FILTERS, WINDOW, job_of, keeper_of, limits, subscription};
+use super::{FILTERS, WINDOW, home_of, job_of, limits, subscription};
 use crate::clients::acks::{GATHER_SHARED, QueueKey};
 use crate::clients::intake::{Job, LaneTerms, Report, TICK_MS, Way, Window};
 use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, join_of_lanes, page};
@@ -33,7 +33,7 @@ pub(super) type Place = (usize, GroupId);
 pub(super) struct Member {
     key: QueueKey,
     pub watcher: Arc<[u8]>,
-    pub has_news: bool,
+    pub has_updates: bool,
     /// The log index of the first join, and the number of lanes that its reply named.
     joined: Rc<Cell<(u64, u32)>>,
     /// One past the number of the last copy that was read.
@@ -98,7 +98,7 @@ impl Process {
         terms: ShareTerms,
         then: impl Then<u64>,
     ) -> Option<()> {
-        let (level, home) = (self.meta().feature_level(), keeper_of(ctx, filter));
+        let (level, home) = (self.meta().feature_level(), home_of(ctx, filter));
         let key = QueueKey {
             share: FILTERS[filter].text.into(),
             ..self.session(conn)?.key.clone()
@@ -186,7 +186,7 @@ impl Process {
                     share: join.share.clone(),
                 },
                 watcher: Shares::watcher_key(&join.share, &join.client),
-                has_news: false,
+                has_updates: false,
                 joined: Rc::new(Cell::new((NOT_JOINED, 0))),
                 read_end: 0,
                 sent_end: 0,
@@ -248,11 +248,11 @@ impl Process {
         let member = members.get_mut(&place)?;
         for (report, index, is_member) in member.committed.lock().drain(..) {
             intake.handle_committed(place, report, is_member, now_ms(ctx));
-            (member.gave_back, member.has_news) = (index, true);
+            (member.gave_back, member.has_updates) = (index, true);
         }
         let (key, mut from) = (member.key.clone(), member.read_end);
         let index = member.joined.get().0.max(member.gave_back);
-        if !std::mem::take(&mut member.has_news) && self.group(place.1).is_some() {
+        if !std::mem::take(&mut member.has_updates) && self.group(place.1).is_some() {
             return None;
         }
         loop {
@@ -318,7 +318,12 @@ impl Process {
             member.gave_back = NOT_JOINED;
             Box::new(move |index, is_member| committed.lock().push((report, index, is_member))) as _
         });
-        let acks = self.life().sessions.settled.entry(place.1).or_default();
+        let acks = self
+            .incarnation()
+            .sessions
+            .settled
+            .entry(place.1)
+            .or_default();
         acks.handle_intake(key, report.to_wire(now_ms(ctx) as u32), confirm);
         self.later(ctx, ms(0), move |this, ctx| this.flush_acks(ctx, place.1));
         Some(())
@@ -335,7 +340,12 @@ impl Process {
         if numbers.is_empty() {
             return;
         }
-        let acks = self.life().sessions.settled.entry(group).or_default();
+        let acks = self
+            .incarnation()
+            .sessions
+            .settled
+            .entry(group)
+            .or_default();
         for number in numbers {
             acks.handle_shared(key.clone(), *number, fate);
         }

@@ -99,10 +99,16 @@ impl Job {
 impl Process {
     /// Does the work that is due. The node must hold its lease.
     pub fn pump_jobs(&mut self, ctx: &mut Ctx) {
-        if !ctx.oracle.jobs.is_on || self.life.is_none() {
+        if !ctx.oracle.jobs.is_on || self.incarnation.is_none() {
             return;
         }
-        let conns: Vec<usize> = self.life().sessions.connected.keys().copied().collect();
+        let conns: Vec<usize> = self
+            .incarnation()
+            .sessions
+            .connected
+            .keys()
+            .copied()
+            .collect();
         for conn in conns {
             self.pump_session(ctx, conn);
         }
@@ -112,7 +118,7 @@ impl Process {
     }
 
     fn jobs(&mut self) -> &mut JobNode {
-        &mut self.life().sessions.jobs
+        &mut self.incarnation().sessions.jobs
     }
 
     /// The local replica of a group. A node without one reads the committed state while it reaches the group's leader.
@@ -137,7 +143,7 @@ pub fn limits() -> QueueLimits {
 }
 
 /// The home group of the queue of a share.
-fn keeper_of(ctx: &Ctx, filter: usize) -> GroupId {
+fn home_of(ctx: &Ctx, filter: usize) -> GroupId {
     ctx.group_of(filter)
 }
 

@@ -138,14 +138,14 @@ impl Process {
         let text = FILTERS[job.filter].text;
         let filter = subscription(job.filter);
         let groups = routes.destinations(&job.topic()).groups.into_iter();
-        let keeper = filter
+        let queue_home = filter
             .share
-            .and_then(|name| routes.keeper(&name, &filter.filter));
+            .and_then(|name| routes.queue_route(&name, &filter.filter));
         let sessions = groups.map(|(group, _)| (group, Bytes::new()));
         let to: Vec<_> = sessions
-            .chain(keeper.map(|keeper| {
+            .chain(queue_home.map(|queue_home| {
                 (
-                    keeper.lanes.group_of(&client_id(job.publisher)),
+                    queue_home.lanes.group_of(&client_id(job.publisher)),
                     text.into(),
                 )
             }))
@@ -156,7 +156,7 @@ impl Process {
                 self.idx
             )
         });
-        let (placing, placings) = (ctx.next_id(), &mut self.life().sessions.placings);
+        let (placing, placings) = (ctx.next_id(), &mut self.incarnation().sessions.placings);
         placings.insert(placing, (to.len() + 1, Box::new(then)));
         for (group, share) in to {
             let enqueue = Command::Enqueue(Enqueue {

@@ -50,7 +50,7 @@ pub(super) struct Session {
     /// The end of the queue when the connection began.
     inherited_end: u64,
     /// The queue may have more to send, or the client may have room again.
-    has_news: bool,
+    has_updates: bool,
     recorded: Arc<Recorded>,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct Session {
 struct Recorded(Mutex<Vec<u64>>);
 
 impl QueueWatcher for Recorded {
-    fn news(&self) {}
+    fn wake(&self) {}
 
     fn received(&self, sequences: &[u64]) {
         self.0.lock().extend(sequences);
@@ -82,9 +82,9 @@ impl Process {
         let is_meant = |key: &[u8]| watchers.is_none_or(|all| all.iter().any(|one| **one == *key));
         let sessions = self.sessions().into_iter();
         for session in sessions.flat_map(|all| all.jobs.sessions.values_mut()) {
-            session.has_news |= is_meant(&session.key.client);
+            session.has_updates |= is_meant(&session.key.client);
             for member in session.members.values_mut() {
-                member.has_news |= is_meant(&member.watcher);
+                member.has_updates |= is_meant(&member.watcher);
             }
         }
     }
@@ -129,7 +129,7 @@ impl Process {
 
     /// Loads the session and sends CONNACK, once a replica has applied the Open.
     fn resume_session(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
-        let connected = &self.life().sessions.connected[&conn];
+        let connected = &self.incarnation().sessions.connected[&conn];
         let (client, epoch) = (client_id(connected.client), connected.epoch);
         let group = ctx.group_of(connected.client);
         let state = self.readable(ctx, group)?;
@@ -157,7 +157,7 @@ impl Process {
             is_ticking: false,
             unread: VecDeque::new(),
             inherited_end,
-            has_news: true,
+            has_updates: true,
             recorded: Arc::default(),
         };
         let peer = Peer {
@@ -195,7 +195,7 @@ impl Process {
                 unreachable!("no client sends {packet:?}")
             }
         };
-        session.has_news = true;
+        session.has_updates = true;
         if let Err(error) = acked {
             ctx.oracle.fail("P2", format!("conn {conn}: {error}"));
         }
@@ -291,9 +291,9 @@ impl Process {
         let _ = session
             .outbound
             .handle_recorded(&recorded, &mut session.written);
-        let has_news = std::mem::take(&mut session.has_news) || !recorded.is_empty();
+        let has_updates = std::mem::take(&mut session.has_updates) || !recorded.is_empty();
         let (key, group) = (session.key.clone(), session.group);
-        if !has_news && self.group(group).is_some() {
+        if !has_updates && self.group(group).is_some() {
             return None;
         }
         while self.session(conn)?.outbound.wants_stored() {
@@ -337,7 +337,12 @@ impl Process {
         }
         let (key, group) = (session.key.clone(), session.group);
         let watcher = Arc::downgrade(&session.recorded) as _;
-        let acks = self.life().sessions.settled.entry(group).or_default();
+        let acks = self
+            .incarnation()
+            .sessions
+            .settled
+            .entry(group)
+            .or_default();
         let is_urgent = acks.handle_settled(key, &fates, limits().window, &watcher);
         let delay = if is_urgent { ms(0) } else { GATHER };
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));

@@ -23,7 +23,7 @@ const NODE: NodeRef = NodeRef {
 struct Bench {
     shares: Shares,
     counts: Counts,
-    news: News,
+    updates: Updates,
     index: u64,
     now_ms: u64,
     /// `None` for the current level.
@@ -68,11 +68,11 @@ impl Bench {
             counts: &mut self.counts,
             now_ms: self.now_ms,
             level: self.level.unwrap_or(FeatureLevel::KNOWN),
-            room: Room::default(),
-            news: News::default(),
+            ceiling: Ceiling::default(),
+            updates: Updates::default(),
         };
         let result = change(&mut self.shares, &mut apply);
-        self.news = apply.news;
+        self.updates = apply.updates;
         assert_eq!(self.shares.check_invariants(), self.counts.queued());
         result
     }
@@ -213,7 +213,7 @@ fn members_with_capacity_take_turns() {
     assert_eq!(bench.held("d", 1), ["1", "3"]);
     assert_eq!(bench.held("b", 2), ["2", "4", "5", "6"]);
     bench.publish(1, &["7"]);
-    assert_eq!(bench.news.members.len(), 1);
+    assert_eq!(bench.updates.members.len(), 1);
     bench.settle("d", 1, 0, 1, Fate::Handed);
     bench.settle("d", 0, 1, 1, Fate::Handed);
     assert_eq!(bench.held("d", 1), ["3"]);

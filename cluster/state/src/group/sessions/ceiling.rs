@@ -1,4 +1,4 @@
-//! Keeps the queues of a group within the room of the nodes that hold it. A node measures its own backlogs, and puts its
+//! Keeps the queues of a group within the budget of the nodes that hold it. A node measures its own backlogs, and puts its
 //! conclusion into the log. So all replicas drop the same copies, although their memory and their files differ.
 
 use std::cmp::Reverse;
@@ -114,7 +114,7 @@ pub(super) struct Candidate<'a> {
 
 /// From which size on a queue must not grow. The default has no such size.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Room {
+pub struct Ceiling {
     offline: Bounds,
     /// Never below `offline`.
     connected: Bounds,
@@ -127,7 +127,7 @@ struct Bounds {
     copies: Option<u64>,
 }
 
-impl Room {
+impl Ceiling {
     /// The limits for the next message. A queue that must not grow counts as full, so its overflow policy applies.
     pub(super) fn narrow(
         self,
@@ -208,7 +208,7 @@ impl Sessions {
         sizes
     }
 
-    pub(super) fn room(&self, now_ms: u64) -> Room {
+    pub(super) fn ceiling(&self, now_ms: u64) -> Ceiling {
         let bounds = |bytes: fn(&StopRecord) -> u64, copies_max: u64| {
             let lowest = |measure| {
                 let stops = self.stops.iter();
@@ -228,7 +228,7 @@ impl Sessions {
             true => self.copies_max / 8,
             false => 0,
         };
-        Room {
+        Ceiling {
             offline: bounds(|stop| stop.bytes, self.copies_max),
             connected: bounds(
                 |stop| stop.bytes.max(stop.connected_bytes),

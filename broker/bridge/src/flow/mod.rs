@@ -111,7 +111,7 @@ struct Sent {
 type Ids<T> = HashMap<PacketId, T, foldhash::fast::RandomState>;
 
 #[derive(Debug)]
-pub struct Lane {
+pub struct Flow {
     translation: Translation,
     target: (Version, Limits),
     in_flight: Ids<Sent>,
@@ -135,15 +135,15 @@ pub struct Lane {
     pub outputs: Outputs,
 }
 
-impl Lane {
+impl Flow {
     pub fn new(
         translation: Translation,
         version: Version,
         limits: Limits,
         refusals: Refusals,
         now: Instant,
-    ) -> Lane {
-        Lane {
+    ) -> Flow {
+        Flow {
             translation,
             target: (version, limits),
             in_flight: Ids::default(),
@@ -244,7 +244,7 @@ impl Lane {
         self.probe != Probe::Off
     }
 
-    /// Ends the lane, and returns what the next one must know.
+    /// Ends the flow, and returns what the next one must know.
     pub fn take_suspects(&mut self) -> Suspects {
         let all = std::mem::take(&mut self.suspects);
         Suspects {

@@ -1,4 +1,4 @@
-//! Checks that no connection misses the news of a message. The next message would hide that, so the end of a run cannot show it.
+//! Checks that no connection misses the update about a message. The next message would hide that, so the end of a run cannot show it.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Oracle {
         }
     }
 
-    /// A connection waits for news of sequence `from`, and its node has had all news up to `index`.
+    /// A connection waits for an update about sequence `from`, and its node has had all updates up to `index`.
     pub fn check_idle(&mut self, group: GroupId, client: usize, epoch: u64, from: u64, index: u64) {
         let sendable = sendable(&self.groups[&group], client, epoch, from);
         let since = sendable

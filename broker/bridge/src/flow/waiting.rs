@@ -1,4 +1,4 @@
-//! The messages of QoS 1 and 2 that a lane has still to send, in the order in which they came.
+//! The messages of QoS 1 and 2 that a flow has still to send, in the order in which they came.
 
 use std::collections::{BTreeSet, VecDeque};
 

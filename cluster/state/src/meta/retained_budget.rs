@@ -1,4 +1,4 @@
-//! Bounds the memory of the retained messages by the room of the smallest member. From feature level 8 on.
+//! Bounds the memory of the retained messages by the budget of the smallest member. From feature level 8 on.
 //!
 //! A member that is Down counts, too. Otherwise the others could store so much meanwhile that it cannot start again.
 
@@ -34,29 +34,29 @@ pub fn is_ordinary_update(former: &Retained, bytes: u64, used: [(u64, u64); 2]) 
 
 /// The memory that retained messages may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetainedRoom {
-    /// The member with the least room.
+pub struct RetainedBudget {
+    /// The member with the smallest budget.
     pub node: NodeId,
     pub bytes: u64,
 }
 
 impl MetaState {
-    /// `None` if no member has reported its room.
-    pub fn retained_room(&self) -> Option<RetainedRoom> {
-        let rooms = self.members.iter().map(|(id, member)| RetainedRoom {
+    /// `None` if no member has reported its budget.
+    pub fn retained_budget(&self) -> Option<RetainedBudget> {
+        let budgets = self.members.iter().map(|(id, member)| RetainedBudget {
             node: *id,
-            bytes: member.retained_room,
+            bytes: member.retained_budget,
         });
-        let known = rooms.filter(|room| room.bytes > 0);
-        known.min_by_key(|room| room.bytes)
+        let known = budgets.filter(|budget| budget.bytes > 0);
+        known.min_by_key(|budget| budget.bytes)
     }
 
-    /// The room that is too small for a message of this `memory` on `topic`, or `None` if the message fits.
-    pub(super) fn lacking_room(&self, topic: &TopicName, memory: u64) -> Option<RetainedRoom> {
-        let room = self.retained_room()?;
+    /// The budget that is too small for a message of this `memory` on `topic`, or `None` if the message fits.
+    pub(super) fn lacking_budget(&self, topic: &TopicName, memory: u64) -> Option<RetainedBudget> {
+        let budget = self.retained_budget()?;
         let former = self.retained.tree().get(topic).map_or(0, Retained::memory);
         let others = self.retained.memory() - former + self.assemblies.bytes();
-        (memory > former && others.saturating_add(memory) > room.bytes).then_some(room)
+        (memory > former && others.saturating_add(memory) > budget.bytes).then_some(budget)
     }
 
     /// Tells whether a message of this size replaces one that is no smaller. The limits that operators set then do not apply.
@@ -73,19 +73,19 @@ impl MetaState {
         let Some(former) = former.filter(|_| self.level >= FeatureLevel::GROWING_RETAINED) else {
             return false;
         };
-        let room = self.retained_room().map_or(0, |room| room.bytes);
+        let budget = self.retained_budget().map_or(0, |budget| budget.bytes);
         let used = [
-            (self.retained.memory() + self.assemblies.bytes(), room),
+            (self.retained.memory() + self.assemblies.bytes(), budget),
             (self.retained.bytes(), limits.bytes_max),
         ];
         is_ordinary_update(former, bytes, used)
     }
 
-    pub(super) fn set_retained_room(&mut self, node: NodeId, bytes: u64) {
+    pub(super) fn set_retained_budget(&mut self, node: NodeId, bytes: u64) {
         if self.level >= FeatureLevel::EXACT_QUEUES
             && let Some(member) = self.members.get_mut(&node)
         {
-            member.retained_room = bytes;
+            member.retained_budget = bytes;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Step-by-step tests of a lane.
+//! Step-by-step tests of a flow.
 
 mod limited;
 
@@ -13,14 +13,14 @@ use crate::translation::Route;
 
 const OK: ReasonCode = ReasonCode::Success;
 
-impl Lane {
+impl Flow {
     fn take(&mut self, message: Publish) {
         self.handle_publish(message, |_| false);
     }
 }
 
-/// A lane from the broker "here" to "there" that turns `local/...` into `remote/...`.
-fn lane(limits: Limits) -> Lane {
+/// A flow from the broker "here" to "there" that turns `local/...` into `remote/...`.
+fn flow(limits: Limits) -> Flow {
     let topic = |filter: &str, qos| Topic {
         filter: filter.into(),
         qos: Some(qos),
@@ -34,7 +34,7 @@ fn lane(limits: Limits) -> Lane {
     };
     let routes = Route::all(&config.mappings().unwrap(), Direction::Out);
     let translation = Translation::new(&routes, &text("here"), &text("there"), 3);
-    Lane::new(
+    Flow::new(
         translation,
         Version::V4,
         limits,
@@ -71,8 +71,8 @@ fn crossed(topic: &str, qos: u8, number: u16) -> Packet {
 }
 
 /// Takes the packets for the source and for the target.
-fn sent(lane: &mut Lane) -> (Vec<Packet>, Vec<Packet>) {
-    let outputs = &mut lane.outputs;
+fn sent(flow: &mut Flow) -> (Vec<Packet>, Vec<Packet>) {
+    let outputs = &mut flow.outputs;
     (
         outputs.to_source.split_off(0),
         outputs.to_target.split_off(0),
@@ -81,71 +81,71 @@ fn sent(lane: &mut Lane) -> (Vec<Packet>, Vec<Packet>) {
 
 #[test]
 fn qos_2_keeps_its_id_and_each_step_waits_for_the_target() {
-    let mut lane = lane(Limits::NONE);
-    lane.take(message("local/a", 2, 7));
-    lane.take(message("local/a", 2, 7));
-    assert_eq!(sent(&mut lane), (vec![], vec![crossed("remote/a", 2, 7)]));
-    lane.handle_received(id(7), OK);
+    let mut flow = flow(Limits::NONE);
+    flow.take(message("local/a", 2, 7));
+    flow.take(message("local/a", 2, 7));
+    assert_eq!(sent(&mut flow), (vec![], vec![crossed("remote/a", 2, 7)]));
+    flow.handle_received(id(7), OK);
     assert_eq!(
-        sent(&mut lane),
+        sent(&mut flow),
         (vec![PubRec::new(id(7), OK).into()], vec![])
     );
-    lane.handle_release(id(7));
+    flow.handle_release(id(7));
     assert_eq!(
-        sent(&mut lane),
+        sent(&mut flow),
         (vec![], vec![PubRel::new(id(7), OK).into()])
     );
-    assert!(lane.in_flight() == 1);
-    lane.handle_complete(id(7));
+    assert!(flow.in_flight() == 1);
+    flow.handle_complete(id(7));
     assert_eq!(
-        sent(&mut lane),
+        sent(&mut flow),
         (vec![PubComp::new(id(7), OK).into()], vec![])
     );
-    assert!(lane.in_flight() == 0 && lane.outputs.crossed == 1);
+    assert!(flow.in_flight() == 0 && flow.outputs.crossed == 1);
 }
 
 #[test]
 fn messages_beyond_the_window_wait_unless_they_have_qos_0() {
-    let mut lane = lane(Limits {
+    let mut flow = flow(Limits {
         receive_maximum: 1,
         ..Limits::NONE
     });
-    lane.take(message("local/a", 1, 1));
-    lane.take(message("local/b", 1, 2));
-    lane.take(message("local/c", 0, 0));
+    flow.take(message("local/a", 1, 1));
+    flow.take(message("local/b", 1, 2));
+    flow.take(message("local/c", 0, 0));
     // The target cannot acknowledge what it has not got.
-    lane.handle_ack(id(2), OK);
+    flow.handle_ack(id(2), OK);
     let first = vec![crossed("remote/a", 1, 1), crossed("remote/c", 0, 0)];
-    assert_eq!(sent(&mut lane), (vec![], first));
-    lane.handle_ack(id(1), OK);
+    assert_eq!(sent(&mut flow), (vec![], first));
+    flow.handle_ack(id(1), OK);
     let rest = vec![crossed("remote/b", 1, 2)];
-    assert_eq!(sent(&mut lane), (vec![PubAck::new(id(1), OK).into()], rest));
+    assert_eq!(sent(&mut flow), (vec![PubAck::new(id(1), OK).into()], rest));
 }
 
 #[test]
 fn a_target_without_qos_2_never_sees_its_packets() {
-    let mut lane = lane(Limits {
+    let mut flow = flow(Limits {
         qos: QoS::AtLeastOnce,
         ..Limits::NONE
     });
-    lane.take(message("local/a", 2, 1));
-    lane.handle_ack(id(1), OK);
-    lane.handle_release(id(1));
+    flow.take(message("local/a", 2, 1));
+    flow.handle_ack(id(1), OK);
+    flow.handle_release(id(1));
     let answers = vec![
         PubRec::new(id(1), OK).into(),
         PubComp::new(id(1), OK).into(),
     ];
-    assert_eq!(sent(&mut lane), (answers, vec![crossed("remote/a", 1, 1)]));
-    assert!(lane.in_flight() == 0);
+    assert_eq!(sent(&mut flow), (answers, vec![crossed("remote/a", 1, 1)]));
+    assert!(flow.in_flight() == 0);
 }
 
 #[test]
 fn the_first_topic_that_matches_limits_the_qos() {
-    let mut lane = lane(Limits::NONE);
-    lane.take(message("local/fast", 1, 1));
-    lane.take(message("local", 0, 0));
+    let mut flow = flow(Limits::NONE);
+    flow.take(message("local/fast", 1, 1));
+    flow.take(message("local", 0, 0));
     let both = vec![crossed("remote/fast", 0, 0), crossed("remote", 0, 0)];
-    assert_eq!(sent(&mut lane), (vec![PubAck::new(id(1), OK).into()], both));
+    assert_eq!(sent(&mut flow), (vec![PubAck::new(id(1), OK).into()], both));
 }
 
 #[test]
@@ -176,45 +176,45 @@ fn a_message_that_cannot_cross_is_acknowledged_and_counted() {
         (message("other", 1, 1), Dropped::NoTopic),
         (message("local/a/b/c", 1, 1), Dropped::InvalidTopic),
     ] {
-        let mut lane = lane(Limits {
+        let mut flow = flow(Limits {
             packet_bytes: 100,
             ..Limits::NONE
         });
-        lane.take(given);
+        flow.take(given);
         assert_eq!(
-            sent(&mut lane),
+            sent(&mut flow),
             (vec![PubAck::new(id(1), OK).into()], vec![])
         );
-        assert_eq!(lane.outputs.dropped, [why]);
+        assert_eq!(flow.outputs.dropped, [why]);
     }
-    let mut lane = lane(Limits::NONE);
-    lane.take(Publish {
+    let mut flow = flow(Limits::NONE);
+    flow.take(Publish {
         properties: via("elsewhere"),
         ..plain
     });
-    lane.handle_ack(id(1), ReasonCode::NotAuthorized);
-    assert_eq!(sent(&mut lane).0, [PubAck::new(id(1), OK).into()]);
+    flow.handle_ack(id(1), ReasonCode::NotAuthorized);
+    assert_eq!(sent(&mut flow).0, [PubAck::new(id(1), OK).into()]);
     assert_eq!(
-        lane.outputs.dropped,
+        flow.outputs.dropped,
         [Dropped::Refused(ReasonCode::NotAuthorized)]
     );
 }
 
 #[test]
 fn a_stopping_lane_finishes_what_it_began_and_acknowledges_nothing_else() {
-    let mut lane = lane(Limits::NONE);
-    lane.take(message("local/a", 1, 1));
-    lane.stop();
-    lane.take(message("local/b", 1, 2));
-    lane.handle_ack(id(1), OK);
+    let mut flow = flow(Limits::NONE);
+    flow.take(message("local/a", 1, 1));
+    flow.stop();
+    flow.take(message("local/b", 1, 2));
+    flow.handle_ack(id(1), OK);
     assert_eq!(
-        sent(&mut lane),
+        sent(&mut flow),
         (
             vec![PubAck::new(id(1), OK).into()],
             vec![crossed("remote/a", 1, 1)]
         )
     );
-    assert!(lane.in_flight() == 0);
+    assert!(flow.in_flight() == 0);
 }
 
 /// What a target does with a message.
@@ -248,55 +248,55 @@ impl Run {
             .map(|second| began + Duration::from_secs(second))
             .peekable();
         while !run.queue.is_empty() && seconds.peek().is_some() {
-            let mut lane = lane(Limits {
+            let mut flow = flow(Limits {
                 receive_maximum: 3,
                 ..Limits::NONE
             });
-            (lane.suspects, run.relays) = (suspects, run.relays + 1);
+            (flow.suspects, run.relays) = (suspects, run.relays + 1);
             run.queue
                 .iter()
-                .for_each(|(topic, number)| lane.take(message(topic, 1, *number)));
+                .for_each(|(topic, number)| flow.take(message(topic, 1, *number)));
             while let Some(now) = seconds
                 .next()
-                .filter(|_| lane.in_flight() > 0 || !lane.waiting.is_empty())
+                .filter(|_| flow.in_flight() > 0 || !flow.waiting.is_empty())
             {
-                lane.handle_time(now);
-                if run.has_ended(&mut lane, &mut target) || lane.handle_tick() {
+                flow.handle_time(now);
+                if run.has_ended(&mut flow, &mut target) || flow.handle_tick() {
                     break;
                 }
             }
-            let answers = sent(&mut lane).0;
+            let answers = sent(&mut flow).0;
             run.queue
                 .retain(|(_, number)| !answers.contains(&PubAck::new(id(*number), OK).into()));
-            run.dropped += lane.outputs.dropped.len();
-            suspects = lane.take_suspects();
+            run.dropped += flow.outputs.dropped.len();
+            suspects = flow.take_suspects();
         }
         run
     }
 
-    /// Plays the target for the packets that the lane has sent.
+    /// Plays the target for the packets that the flow has sent.
     fn has_ended(
         &mut self,
-        lane: &mut Lane,
+        flow: &mut Flow,
         target: &mut impl FnMut(u16, usize) -> Reaction,
     ) -> bool {
-        for packet in lane.outputs.to_target.split_off(0) {
+        for packet in flow.outputs.to_target.split_off(0) {
             let Packet::Publish(Publish {
                 packet_id: Some(id),
                 ..
             }) = packet
             else {
-                lane.handle_pong();
+                flow.handle_pong();
                 continue;
             };
             match target(id.value(), self.relays) {
                 Reaction::Takes => {
                     self.taken.push(id.value());
-                    lane.handle_ack(id, OK);
+                    flow.handle_ack(id, OK);
                 }
                 Reaction::Ignores => {}
                 Reaction::Ends(end) => {
-                    lane.handle_end(end);
+                    flow.handle_end(end);
                     return true;
                 }
             }
@@ -400,53 +400,53 @@ fn messages_that_the_target_ignores_are_sent_again_and_then_dropped() {
 
 #[test]
 fn rare_messages_prove_that_one_is_ignored() {
-    let (mut lane, mut queue) = (lane(Limits::NONE), vec![1]);
-    lane.take(message("local/a", 1, 1));
+    let (mut flow, mut queue) = (flow(Limits::NONE), vec![1]);
+    flow.take(message("local/a", 1, 1));
     for second in 1..400 {
-        lane.handle_time(lane.now + Duration::from_secs(1));
+        flow.handle_time(flow.now + Duration::from_secs(1));
         if second % 97 == 0 {
             queue.push(second);
-            lane.take(message("local/a", 1, second));
+            flow.take(message("local/a", 1, second));
         }
-        if lane.handle_tick() {
-            let carried = (lane.take_suspects(), lane.now);
-            lane = self::lane(Limits::NONE);
-            (lane.suspects, lane.now) = carried;
+        if flow.handle_tick() {
+            let carried = (flow.take_suspects(), flow.now);
+            flow = self::flow(Limits::NONE);
+            (flow.suspects, flow.now) = carried;
             queue
                 .iter()
-                .for_each(|number| lane.take(message("local/a", 1, *number)));
+                .for_each(|number| flow.take(message("local/a", 1, *number)));
         }
-        lane.handle_pong();
+        flow.handle_pong();
         queue
             .iter()
             .filter(|number| **number != 1)
-            .for_each(|number| lane.handle_ack(id(*number), OK));
-        let answers = sent(&mut lane).0;
+            .for_each(|number| flow.handle_ack(id(*number), OK));
+        let answers = sent(&mut flow).0;
         queue.retain(|number| !answers.contains(&PubAck::new(id(*number), OK).into()));
         assert!(
             queue.iter().all(|came| *came == 1 || second - came < 3),
             "{queue:?} at {second}"
         );
     }
-    assert_eq!((queue.len(), lane.outputs.dropped.len()), (0, 1));
+    assert_eq!((queue.len(), flow.outputs.dropped.len()), (0, 1));
 }
 
 #[test]
 fn qos_0_waits_for_the_end_of_a_probe() {
-    let mut first = lane(Limits::NONE);
+    let mut first = flow(Limits::NONE);
     first.take(message("local/a", 1, 1));
     first.handle_end(End::HangUp);
-    let mut lane = lane(Limits::NONE);
-    lane.suspects = first.take_suspects();
-    lane.take(message("local/a", 1, 1));
-    lane.take(message("local/b", 0, 0));
-    lane.handle_pong();
+    let mut flow = flow(Limits::NONE);
+    flow.suspects = first.take_suspects();
+    flow.take(message("local/a", 1, 1));
+    flow.take(message("local/b", 0, 0));
+    flow.handle_pong();
     assert_eq!(
-        sent(&mut lane).1,
+        sent(&mut flow).1,
         [Packet::PingReq, crossed("remote/a", 1, 1)]
     );
-    lane.handle_ack(id(1), OK);
-    assert_eq!(sent(&mut lane).1, [crossed("remote/b", 0, 0)]);
+    flow.handle_ack(id(1), OK);
+    assert_eq!(sent(&mut flow).1, [crossed("remote/b", 0, 0)]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The inputs of a lane that concern time: probes, the pace, and messages without an answer.
+//! The inputs of a flow that concern time: probes, the pace, and messages without an answer.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketId, Version};
 use tokio::time::Instant;
 
-use super::{Lane, Probe, Suspects};
+use super::{Flow, Probe, Suspects};
 
 /// How long a probe waits for PINGRESP.
 const PONG_MAX: Duration = Duration::from_secs(2);
 /// How long the rate stays low after the target has ignored messages. Each further try costs a connection.
 const IGNORED_HOLD: Duration = Duration::from_secs(60);
 
-impl Lane {
+impl Flow {
     /// The target has answered all pings.
     pub fn handle_pong(&mut self) {
         if matches!(self.probe, Probe::Pinged(_)) {
@@ -31,7 +31,7 @@ impl Lane {
         }
     }
 
-    /// Advances time. Call it before other inputs, and at [`Lane::wakes_at`].
+    /// Advances time. Call it before other inputs, and at [`Flow::wakes_at`].
     pub fn handle_time(&mut self, now: Instant) {
         let was_paced = self.wakes_at().is_some();
         self.now = now;

@@ -1,10 +1,10 @@
-//! Chooses which of its messages a lane sends now.
+//! Chooses which of its messages a flow sends now.
 
 use flotte_mqtt::packet::{Packet, Publish};
 use flotte_mqtt::{PacketId, QoS, Version};
 use tokio::time::Instant;
 
-use super::{Dropped, Lane, Probe, Sent, WAITING_BYTES_MAX};
+use super::{Dropped, Flow, Probe, Sent, WAITING_BYTES_MAX};
 
 /// How many QoS 0 messages wait for the end of a probe.
 const PROBE_HOLDS_MAX: usize = 1_024;
@@ -19,7 +19,7 @@ pub struct Held {
     pub qos: QoS,
 }
 
-impl Lane {
+impl Flow {
     /// When the pace lets the next message go, if one waits for that.
     pub fn wakes_at(&self) -> Option<Instant> {
         let (pace, has_waiting) = (&self.suspects.pace, !self.waiting.is_empty());

@@ -97,7 +97,7 @@ impl Ignored {
         self.silence = None;
     }
 
-    /// The lane has a break in sending, after the message with this number.
+    /// The flow has a break in sending, after the message with this number.
     pub fn handle_break(&mut self, sent: u64) {
         self.burst_end = self.burst_end.or((sent > 0).then_some(sent));
     }

@@ -2,20 +2,20 @@
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::machine::Machine;
-use flotte_proto::SetRetainedRoom;
+use flotte_proto::SetRetainedBudget;
 use retain_reply::Result::{Deleted, Quota, Stored};
 
 use super::*;
 
 /// The nodes come Up again, with room for this many messages of four bytes.
-fn with_room(level: u32, messages: [u64; 3]) -> Rig {
+fn with_budget(level: u32, messages: [u64; 3]) -> Rig {
     let mut rig = Rig::new();
     for incarnation in [2, 3] {
         for (id, count) in (1..).zip(messages) {
             let up = Up {
                 name: format!("n{id}"),
                 feature_level: level,
-                retained_room: count * retained_memory(4, 0),
+                retained_budget: count * retained_memory(4, 0),
                 ..Up::default()
             };
             rig.run(node(id, incarnation), Command::Up(up));
@@ -35,7 +35,7 @@ fn say(rig: &mut Rig, topic: &'static str, payload: &'static str) -> retain_repl
 
 #[test]
 fn the_smallest_member_bounds_the_messages_even_while_it_is_down() {
-    let mut rig = with_room(FeatureLevel::KNOWN.number(), [0, 9, 2]);
+    let mut rig = with_budget(FeatureLevel::KNOWN.number(), [0, 9, 2]);
     rig.run(node(1, 3), down(node(3, 3)));
     let results = ["a", "b", "c"].map(|topic| say(&mut rig, topic, "123"));
     assert_eq!(results, [Stored, Stored, Quota]);
@@ -45,10 +45,10 @@ fn the_smallest_member_bounds_the_messages_even_while_it_is_down() {
 
 #[test]
 fn above_the_room_messages_can_be_replaced_and_deleted() {
-    let mut rig = with_room(FeatureLevel::EXACT_QUEUES.number(), [2, 2, 2]);
+    let mut rig = with_budget(FeatureLevel::EXACT_QUEUES.number(), [2, 2, 2]);
     say(&mut rig, "a", "123");
     say(&mut rig, "b", "123");
-    rig.state.set_retained_room(NodeId(2), 1);
+    rig.state.set_retained_budget(NodeId(2), 1);
     let results = ["456", "4567", "4", ""].map(|payload| say(&mut rig, "a", payload));
     assert_eq!(results, [Stored, Quota, Stored, Deleted]);
     assert_eq!(rig.state.retained().memory(), retained_memory(4, 0));
@@ -56,7 +56,7 @@ fn above_the_room_messages_can_be_replaced_and_deleted() {
 
 #[test]
 fn a_stored_topic_follows_its_device_in_a_full_store() {
-    let mut rig = with_room(FeatureLevel::KNOWN.number(), [20, 20, 20]);
+    let mut rig = with_budget(FeatureLevel::KNOWN.number(), [20, 20, 20]);
     let grow = |rig: &mut Rig, bytes: usize| say(rig, "large", "x".repeat(bytes).leak());
     say(&mut rig, "a", "9");
     assert_eq!(grow(&mut rig, 2_700), Stored);
@@ -68,7 +68,7 @@ fn a_stored_topic_follows_its_device_in_a_full_store() {
     let mut sizes = (3_000..9_000).step_by(100);
     let refused = sizes.find(|bytes| grow(&mut rig, *bytes) == Quota);
     assert!((5_000..6_000).contains(&refused.unwrap()), "{refused:?}");
-    rig.state.set_retained_room(NodeId(2), 1);
+    rig.state.set_retained_budget(NodeId(2), 1);
     assert_eq!(
         ["10", "offline"].map(|payload| say(&mut rig, "a", payload)),
         [Stored; 2]
@@ -77,9 +77,9 @@ fn a_stored_topic_follows_its_device_in_a_full_store() {
 
 #[test]
 fn no_room_counts_below_its_feature_level() {
-    let rig = with_room(7, [1, 1, 1]);
-    assert_eq!(rig.state.retained_room(), None);
-    let command = Some(Command::SetRetainedRoom(SetRetainedRoom { bytes: 1 }));
+    let rig = with_budget(7, [1, 1, 1]);
+    assert_eq!(rig.state.retained_budget(), None);
+    let command = Some(Command::SetRetainedBudget(SetRetainedBudget { bytes: 1 }));
     let encoded = Bytes::from(MetaCommand { command }.encode_to_vec());
     assert!(read_command(encoded.clone(), FeatureLevel::WILL_CHANGES).is_err());
     assert!(read_command(encoded, FeatureLevel::EXACT_QUEUES).is_ok());

@@ -1,4 +1,4 @@
-//! A lane before targets that limit their rate, in steps of a millisecond.
+//! A flow before targets that limit their rate, in steps of a millisecond.
 
 use super::*;
 
@@ -62,24 +62,24 @@ fn run(setting: Setting, mut target: impl FnMut(u16, u64) -> Option<ReasonCode>)
         } else {
             20
         };
-        let mut lane = lane(Limits {
+        let mut flow = flow(Limits {
             receive_maximum,
             ..Limits::NONE
         });
-        (lane.suspects, lane.target.0, lane.quota) =
+        (flow.suspects, flow.target.0, flow.quota) =
             (suspects, setting.version, Quota::new(setting.refusals));
-        lane.handle_time(began + Duration::from_millis(times.start));
+        flow.handle_time(began + Duration::from_millis(times.start));
         queue
             .iter()
-            .for_each(|number| lane.take(message((setting.topic_of)(*number), 1, *number)));
+            .for_each(|number| flow.take(message((setting.topic_of)(*number), 1, *number)));
         let mut answers = VecDeque::<(u64, PacketId, ReasonCode)>::new();
         while let Some(ms) = times.next().filter(|_| !queue.is_empty()) {
-            lane.handle_time(began + Duration::from_millis(ms));
+            flow.handle_time(began + Duration::from_millis(ms));
             while let Some((_, id, reason)) = answers.pop_front_if(|(due, ..)| *due <= ms) {
-                lane.handle_ack(id, reason);
+                flow.handle_ack(id, reason);
             }
             let (is_stuck, (to_source, to_target)) =
-                (ms % 100 == 0 && lane.handle_tick(), sent(&mut lane));
+                (ms % 100 == 0 && flow.handle_tick(), sent(&mut flow));
             for packet in to_source.into_iter().chain(to_target) {
                 match packet {
                     Packet::PubAck(ack) => assert!(queue.remove(&ack.packet_id.value())),
@@ -96,16 +96,16 @@ fn run(setting: Setting, mut target: impl FnMut(u16, u64) -> Option<ReasonCode>)
                         answers
                             .extend(answer.map(|reason| (ms + setting.round_trip_ms, id, reason)));
                     }
-                    _ => lane.handle_pong(),
+                    _ => flow.handle_pong(),
                 }
             }
-            outcome.was_stalled |= lane.is_stalled();
+            outcome.was_stalled |= flow.is_stalled();
             if is_stuck {
                 break;
             }
         }
-        outcome.dropped += lane.outputs.dropped.len();
-        suspects = lane.take_suspects();
+        outcome.dropped += flow.outputs.dropped.len();
+        suspects = flow.take_suspects();
     }
     Outcome {
         seconds: times.start / 1_000,
@@ -232,30 +232,30 @@ fn a_target_that_answers_only_after_half_a_minute_gets_the_time() {
 #[test]
 fn qos_2_goes_again_unless_some_subscribers_may_have_it() {
     for (refusals, repeats) in [(Refusals::Temporary, 1), (Refusals::Partial, 0)] {
-        let mut lane = lane(Limits::NONE);
-        lane.quota = Quota::new(refusals);
-        lane.take(message("local/a", 2, 1));
-        sent(&mut lane);
-        lane.handle_received(id(1), QUOTA);
-        lane.handle_time(lane.now + pace::PERIOD);
-        let (to_source, to_target) = sent(&mut lane);
+        let mut flow = flow(Limits::NONE);
+        flow.quota = Quota::new(refusals);
+        flow.take(message("local/a", 2, 1));
+        sent(&mut flow);
+        flow.handle_received(id(1), QUOTA);
+        flow.handle_time(flow.now + pace::PERIOD);
+        let (to_source, to_target) = sent(&mut flow);
         assert_eq!((to_source.len(), to_target.len()), (1 - repeats, repeats));
     }
 }
 
 #[test]
 fn qos_0_takes_turns_within_a_configured_rate_and_its_backlog_is_bounded() {
-    let mut lane = lane(Limits::NONE);
-    lane.suspects.pace.limit = Some(10);
+    let mut flow = flow(Limits::NONE);
+    flow.suspects.pace.limit = Some(10);
     let large = Publish {
         payload: vec![0; 1 << 20].into(),
         ..message("local/a", 0, 0)
     };
-    (0..20).for_each(|_| lane.take(large.clone()));
-    (1..20).for_each(|number| lane.take(message("local/a", 1, number)));
-    assert_eq!(lane.outputs.dropped, [Dropped::Rate; 4]);
-    (0..9).for_each(|_| lane.handle_time(lane.wakes_at().unwrap()));
-    assert_eq!((lane.outputs.crossed, lane.in_flight()), (5, 5));
+    (0..20).for_each(|_| flow.take(large.clone()));
+    (1..20).for_each(|number| flow.take(message("local/a", 1, number)));
+    assert_eq!(flow.outputs.dropped, [Dropped::Rate; 4]);
+    (0..9).for_each(|_| flow.handle_time(flow.wakes_at().unwrap()));
+    assert_eq!((flow.outputs.crossed, flow.in_flight()), (5, 5));
 }
 
 #[test]
@@ -294,14 +294,14 @@ fn a_lone_ignored_message_costs_few_connections() {
 
 #[test]
 fn a_held_message_is_acknowledged_when_it_goes_and_replaces_no_newer_one() {
-    let mut lane = lane(Limits::NONE);
-    lane.suspects.pace.pause(lane.now + pace::PERIOD);
+    let mut flow = flow(Limits::NONE);
+    flow.suspects.pace.pause(flow.now + pace::PERIOD);
     for (topic, qos, number) in [("local/fast", 1, 1), ("local/a", 0, 0), ("local/a", 1, 2)] {
-        lane.take(message(topic, qos, number));
+        flow.take(message(topic, qos, number));
     }
-    assert_eq!(sent(&mut lane), (vec![], vec![]));
-    lane.handle_time(lane.wakes_at().unwrap());
-    let (to_source, to_target) = sent(&mut lane);
+    assert_eq!(sent(&mut flow), (vec![], vec![]));
+    flow.handle_time(flow.wakes_at().unwrap());
+    let (to_source, to_target) = sent(&mut flow);
     assert_eq!(to_source, [PubAck::new(id(1), OK).into()]);
     assert!(
         matches!(&to_target[2], Packet::Publish(last) if last.topic == "remote/a" && !last.retain)
@@ -348,27 +348,27 @@ fn a_window_of_one_keeps_the_order_without_a_known_rate() {
 
 #[test]
 fn a_refused_message_does_not_replace_a_newer_one_of_qos_0() {
-    let mut lane = lane(Limits::NONE);
-    lane.take(message("local/a", 1, 1));
-    lane.take(message("local/a", 0, 0));
-    lane.handle_ack(id(1), QUOTA);
-    lane.handle_time(lane.now + pace::PERIOD);
-    assert!(matches!(&sent(&mut lane).1[2], Packet::Publish(again) if !again.retain));
+    let mut flow = flow(Limits::NONE);
+    flow.take(message("local/a", 1, 1));
+    flow.take(message("local/a", 0, 0));
+    flow.handle_ack(id(1), QUOTA);
+    flow.handle_time(flow.now + pace::PERIOD);
+    assert!(matches!(&sent(&mut flow).1[2], Packet::Publish(again) if !again.retain));
 }
 
 #[test]
 fn messages_beyond_the_buffer_stay_at_the_source_while_the_disk_is_full() {
-    let mut lane = lane(Limits::NONE);
-    lane.quota = Quota::new(Refusals::Final);
-    lane.take(Publish {
+    let mut flow = flow(Limits::NONE);
+    flow.quota = Quota::new(Refusals::Final);
+    flow.take(Publish {
         payload: vec![0; WAITING_BYTES_MAX].into(),
         ..message("local/a", 1, 1)
     });
-    lane.handle_ack(id(1), flotte_core::state::SEND_LATER);
-    assert!(lane.skips(&message("local/a", 1, 2)) && !lane.needs_repeats());
-    lane.handle_time(lane.now + pace::PERIOD);
-    lane.handle_ack(id(1), OK);
-    assert!(lane.skips(&message("local/a", 1, 3)) && lane.needs_repeats());
-    assert_eq!(lane.outputs.dropped, []);
-    assert!(!lane.skips(&message("local/a", 0, 0)) && lane.suspects.outdated.contains(&id(2)));
+    flow.handle_ack(id(1), flotte_core::state::SEND_LATER);
+    assert!(flow.skips(&message("local/a", 1, 2)) && !flow.needs_repeats());
+    flow.handle_time(flow.now + pace::PERIOD);
+    flow.handle_ack(id(1), OK);
+    assert!(flow.skips(&message("local/a", 1, 3)) && flow.needs_repeats());
+    assert_eq!(flow.outputs.dropped, []);
+    assert!(!flow.skips(&message("local/a", 0, 0)) && flow.suspects.outdated.contains(&id(2)));
 }

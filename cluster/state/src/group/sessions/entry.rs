@@ -8,7 +8,7 @@ use super::message::Stored;
 
 /// One copy of a message for one client.
 #[derive(Debug, Clone)]
-pub(super) struct Copy {
+pub(super) struct QueueEntry {
     /// `None` once the client has received the message or the copy is settled.
     pub message: Option<Arc<Stored>>,
     pub ids: Ids,
@@ -19,7 +19,7 @@ pub(super) struct Copy {
     pub is_assigned: bool,
 }
 
-impl Copy {
+impl QueueEntry {
     /// Tells whether this is a QoS 2 copy whose receipt is not recorded.
     pub fn is_unreceived(&self) -> bool {
         self.qos == 2 && self.stage == Stage::Waiting
