@@ -273,12 +273,10 @@ impl Arrival {
         // A session that the cluster stores has no local state to resume.
         let is_here = opened.session_present && !is_stored;
         let fresh = |client, me: &Weak<Session>| match stored.take() {
-            Some(stored) => Session::new_stored(
-                client,
-                &shared.limits.read(),
-                stored,
-                shared.router.queue_watcher(me),
-            ),
+            Some(stored) => {
+                let watcher = shared.router.queue_watcher(me);
+                Session::new_stored(client, &shared.limits.read(), stored, watcher)
+            }
             None => Session::new(client, &shared.limits.read()),
         };
         let claim = shared.registry.opened(
@@ -324,9 +322,7 @@ impl Arrival {
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
         connection.waiting = WaitQueue::behind(opened.outbox);
-        for hash in opened.ordered_topics {
-            connection.add_ordered_topic(hash);
-        }
+        (opened.ordered_topics.into_iter()).for_each(|hash| connection.add_ordered_topic(hash));
         connection.resume_replays(replays);
         Some(connection)
     }
