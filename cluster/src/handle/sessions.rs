@@ -12,8 +12,8 @@ use flotte_cluster_steps::clients::acks::QueueKey;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    Addressee, DeviceSubscribe, Enqueue, Fate, Open, Publication, ReplayStep, Replayed, SnTopicId,
-    Subscribe, SubscribeReply, Subscription, Wants,
+    Addressee, DeviceSubscribe, Enqueue, Fate, Open, Publication, QueueLimits, ReplayStep,
+    Replayed, SnTopicId, Subscribe, SubscribeReply, Subscription, Wants,
 };
 use futures::future::{BoxFuture, join_all};
 use prost::Message as _;
@@ -38,8 +38,6 @@ pub struct DurableSession {
     index: u64,
     /// How many copies may be sent before the group has settled the first of them.
     window: u32,
-    /// The copies that [`DurableSession::settle_lazily`] leaves in the queue are only a small part of its limits.
-    has_large_limits: bool,
     /// How many QoS 2 copies the group offers before it has recorded their outcome.
     unreceived_max: u32,
     /// The local replica at the time of the Open. Weak, so that a replica that moves away frees its memory and its files.
@@ -56,7 +54,7 @@ pub struct DurableSession {
 
 impl std::fmt::Debug for DurableSession {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut shown = f.debug_struct("KeptSession");
+        let mut shown = f.debug_struct("DurableSession");
         shown
             .field("group", &self.group)
             .field("epoch", &self.epoch);
@@ -85,9 +83,6 @@ impl DurableSession {
             epoch,
             index,
             window: open.queue.map_or(0, |limits| limits.window),
-            has_large_limits: open
-                .queue
-                .is_some_and(|limits| limits.messages >= 1_000 && limits.bytes >= 2 << 20),
             unreceived_max: open.queue.map_or(0, |limits| limits.unreceived_max),
             near: near.as_ref().map_or_else(Weak::new, Arc::downgrade),
             remote: OnceLock::new(),
@@ -263,15 +258,28 @@ impl DurableSession {
 
     /// Like [`DurableSession::settle`], for outcomes that may wait for the next lazy sync.
     pub fn settle_lazily(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
+        // The copies stay in the queue meanwhile. They must be only a small part of its limits, which a reload can change.
+        let has_large_limits = self
+            .limits()
+            .is_some_and(|limits| limits.messages >= 1_000 && limits.bytes >= 2 << 20);
         self.incarnation.acks.add(self.group, |acks| {
             if acks.handle_settled(self.key(), settled, self.window, watcher) {
                 Due::Now
-            } else if self.has_large_limits && acks.may_linger(&self.key()) {
+            } else if has_large_limits && acks.may_linger(&self.key()) {
                 Due::Lazily
             } else {
                 Due::Later
             }
         });
+    }
+
+    /// The present limits of the queue, or `None` without a local replica.
+    fn limits(&self) -> Option<QueueLimits> {
+        let machine = self.machine()?;
+        let state = machine.read();
+        state
+            .sessions()
+            .limits(state.session_of(&self.client, self.epoch)?)
     }
 
     /// Records how far the client has received the retained replay of each subscription.

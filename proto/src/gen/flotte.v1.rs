@@ -2407,6 +2407,14 @@ pub struct OrderTopic {
     pub client: ::prost::bytes::Bytes,
     #[prost(fixed32, tag = "2")]
     pub topic: u32,
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderTopicReply {
+    /// The client has connected to another node meanwhile. That connection does not know of the topic.
+    #[prost(bool, tag = "1")]
+    pub elsewhere: bool,
 }
 /// Reports the outcomes of messages that were sent or will never be sent.
 #[derive(Clone, PartialEq, ::prost::Message)]

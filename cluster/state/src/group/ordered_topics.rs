@@ -1,8 +1,13 @@
 //! The topics on which the clients of a group publish ordered QoS 0. Such a message can wait in a queue for longer than its
 //! connection lasts. The next connection must take the same way, or it would overtake the message (P9).
 
+use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_proto::{OrderTopic, OrderTopicReply};
 use twox_hash::XxHash3_64;
 
+use super::clients::Client;
+use super::state::GroupState;
 use crate::recent_hashes::RecentHashes;
 
 /// The oldest entry is forgotten first. The next connection that needs it brings it back.
@@ -22,6 +27,30 @@ impl OrderedTopics {
         let entries = self.0.range(first..=first | u64::from(u32::MAX));
         entries.map(|entry| entry as u32).collect()
     }
+}
+
+impl GroupState {
+    pub(super) fn order_topic(&mut self, from: NodeId, order: &OrderTopic) -> OrderTopicReply {
+        self.ordered_topics.insert(&order.client, order.topic);
+        let client = self.clients.get(&order.client);
+        OrderTopicReply {
+            elsewhere: client.is_some_and(|one| one.epoch > order.epoch && one.opened_by != from),
+        }
+    }
+
+    /// No message waits for the `OrderTopic` of a will's topic. So an Open can overtake that command, or it can die with its node.
+    pub(super) fn keep_will_topic_ordered(&mut self, client: &[u8], topic: Option<u32>) {
+        if let Some(topic) = topic
+            && self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
+        {
+            self.ordered_topics.insert(client, topic);
+        }
+    }
+}
+
+pub(super) fn ordered_will_topic(client: &Client) -> Option<u32> {
+    let will = client.will.as_ref().filter(|will| will.qos > 0)?;
+    Some(topic_hash(&will.topic))
 }
 
 /// The same on all machines. Its two lowest bits are 0. Another topic with the same hash only takes the slower way.

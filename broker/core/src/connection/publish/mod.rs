@@ -268,6 +268,9 @@ impl Connection {
         while let Some(mut waiting) = self.waiting.pop_routable() {
             match waiting.settle(self.version) {
                 Verdict::Route => drop(self.route(waiting.message, waiting.ticket)),
+                Verdict::Report => self
+                    .waiting
+                    .report_order(waiting, self.worker.shared.cluster()),
                 Verdict::Order => self.begin_order(waiting),
                 Verdict::Skip => self.complete(waiting.ticket, ReasonCode::Success),
                 Verdict::RefusedAgain => self.complete(waiting.ticket, ReasonCode::QuotaExceeded),

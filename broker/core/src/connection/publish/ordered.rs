@@ -5,14 +5,15 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
-use flotte_cluster::handle::topic_hash;
-use flotte_cluster::wire::OutboxMessage;
+use flotte_cluster::handle::{Cluster, topic_hash};
+use flotte_cluster::wire::{OrderTopic, OutboxMessage, RetainResult};
 use flotte_mqtt::QoS;
-use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
+use futures::FutureExt;
 
 use super::wait_queue::Waiting;
 use crate::connection::Connection;
+use crate::router::Outgoing;
 use crate::state::Shared;
 
 /// Beyond this many topics, all publishes of a connection are ordered.
@@ -63,8 +64,11 @@ impl Connection {
             return others.is_some_and(|all| all.0.len() >= TOPICS_MAX || all.0.contains(&hash));
         }
         if qos == QoS::AtMostOnce && first != FirstTopic::reported(hash) {
-            let client = self.session.client.as_bytes().clone();
-            self.worker.shared.cluster().order_topic(client, hash);
+            drop(self.worker.shared.cluster().order_topic(OrderTopic {
+                client: self.session.client.as_bytes().clone(),
+                topic: hash,
+                epoch: self.epoch,
+            }));
             self.add_ordered_topic(hash);
         }
         true
@@ -73,7 +77,7 @@ impl Connection {
     /// Orders the topic of the next publish to be routed.
     #[cold]
     pub(super) fn begin_order(&mut self, first: Waiting) {
-        self.add_ordered_topic(report_order(&self.worker.shared, &first.message));
+        self.add_ordered_topic(topic_hash(first.message.topic.as_str().as_bytes()));
         let router = &self.worker.shared.router;
         let flush = (self.session.received() > 1).then(|| router.flush_links(&first.message));
         self.waiting.begin_order(first, flush.flatten());
@@ -90,12 +94,21 @@ impl Connection {
     }
 }
 
-/// Lets the later connections of a publisher know that a topic is ordered. Returns the hash of the topic.
-pub(super) fn report_order(shared: &Shared, message: &Message) -> u32 {
-    let (cluster, client) = (shared.cluster(), message.publisher.as_bytes());
-    let hash = topic_hash(message.topic.as_str().as_bytes());
-    if !cluster.was_ordered(&message.topic, client) {
-        cluster.order_topic(client.clone(), hash);
-    }
-    hash
+/// Lets the later connections of a publisher know that a retained message has made its topic ordered. Resolves to the result that
+/// the message is routed with. If a connection at another node has missed the report, this one must stay on the direct way too.
+pub(super) fn report_order(
+    cluster: &Cluster,
+    message: &Outgoing,
+    result: RetainResult,
+) -> impl Future<Output = RetainResult> + use<> {
+    let reported = cluster.order_topic(OrderTopic {
+        client: message.publisher.as_bytes().clone(),
+        topic: topic_hash(message.topic.as_str().as_bytes()),
+        epoch: message.origin.map_or(u64::MAX, |origin| origin.epoch),
+    });
+    reported.map(move |is_in_time| match result {
+        RetainResult::Ordered if !is_in_time => RetainResult::Stored,
+        RetainResult::OrderedUnmatched if !is_in_time => RetainResult::Unmatched,
+        _ => result,
+    })
 }

@@ -13,7 +13,6 @@ use metrics::counter;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::ordered::report_order;
 use super::unflushed::Unflushed;
 use super::wait_queue::{Verdict, WaitQueue};
 use crate::connection::Worker;
@@ -147,8 +146,8 @@ impl Worker {
                 span.end(Outcome::of_routing(outcome.matched));
                 flush_dirty(self.shared.cluster().lease());
             }
+            Verdict::Report => queue.report_order(waiting, self.shared.cluster()),
             Verdict::Order => {
-                report_order(&self.shared, &waiting.message);
                 let flush = self.shared.router.flush_links(&waiting.message);
                 queue.begin_order(waiting, flush);
             }

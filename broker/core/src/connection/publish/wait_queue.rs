@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
 
 use ::metrics::counter;
-use flotte_cluster::handle::{PART_BYTES, Refused, StoredPublish};
+use flotte_cluster::handle::{Cluster, PART_BYTES, Refused, StoredPublish};
 use flotte_cluster::wire::RetainResult;
 use flotte_mqtt::session::Ticket;
 use flotte_mqtt::topic::TopicName;
@@ -16,6 +16,7 @@ use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
 
 use super::durable_qos2::{Qos2Commit, Qos2Committed};
+use super::ordered::report_order;
 use crate::router::{Outgoing, RetainRefusal, refusal_of_retain};
 
 /// Reading pauses at this many waiting publishes.
@@ -40,6 +41,8 @@ pub struct Waiting {
     pub(super) record: Option<Kind>,
     /// Set by [`WaitQueue::hold_back`].
     pub(super) obstacle: Option<BoxFuture<'static, ()>>,
+    /// Set by [`WaitQueue::report_order`].
+    pub(super) is_reported: bool,
     /// Set by [`WaitQueue::begin_order`].
     pub(super) flush: Option<BoxFuture<'static, ()>>,
 }
@@ -47,6 +50,8 @@ pub struct Waiting {
 /// The outcome for a publish whose wait is over.
 pub(super) enum Verdict {
     Route,
+    /// The topic is about to be ordered: see [`WaitQueue::report_order`].
+    Report,
     /// The topic is ordered from this message on: see [`WaitQueue::begin_order`].
     Order,
     /// The message is not routed: it is a duplicate, or the record of a Sparkplug death.
@@ -71,6 +76,7 @@ impl Waiting {
             stored: None,
             record: None,
             obstacle: None,
+            is_reported: false,
             flush: None,
         }
     }
@@ -98,6 +104,13 @@ impl Waiting {
             || self.flush.is_some()
     }
 
+    /// Tells whether the retained store wants the topic ordered, and the connection does not know that yet.
+    fn begins_order(&self) -> bool {
+        use RetainResult::{Ordered, OrderedUnmatched};
+        matches!(self.retained, Some(Ok((_, Ordered | OrderedUnmatched))))
+            && !self.message.is_ordered
+    }
+
     /// Stores the result of the QoS 2 commit.
     fn handle_committed(&mut self, committed: Result<Qos2Committed, Refused>) {
         match committed {
@@ -112,15 +125,12 @@ impl Waiting {
 
     /// Decides from the commit results what happens to the message.
     pub(super) fn settle(&mut self, version: Version) -> Verdict {
-        if matches!(
-            self.retained,
-            Some(Ok((
-                _,
-                RetainResult::Ordered | RetainResult::OrderedUnmatched
-            )))
-        ) && !self.message.is_ordered
-        {
-            return Verdict::Order;
+        if self.begins_order() {
+            return if self.is_reported {
+                Verdict::Order
+            } else {
+                Verdict::Report
+            };
         }
         match self.retained.take() {
             None => {}
@@ -261,6 +271,25 @@ impl WaitQueue {
             ..Waiting::new(message, ticket)
         };
         self.0.get_or_insert_default().publishes.push_front(waiting);
+    }
+
+    /// Puts a publish back at the front, where it waits for [`report_order`]. The reports of later publishes share that commit.
+    #[cold]
+    pub(super) fn report_order(&mut self, first: Waiting, cluster: &Cluster) {
+        let queue = self.0.get_or_insert_default();
+        queue.publishes.push_front(first);
+        for one in queue.publishes.iter_mut().filter(|one| !one.is_reported) {
+            if let Some(retained) = one.retain.as_mut().and_then(FutureExt::now_or_never) {
+                (one.retain, one.retained) = (None, Some(retained));
+            }
+            if one.begins_order()
+                && let Some(Ok((index, result))) = one.retained.take()
+            {
+                let report = report_order(cluster, &one.message, result);
+                one.retain = Some(report.map(move |result| Ok((index, result))).boxed());
+                one.is_reported = true;
+            }
+        }
     }
 
     /// Puts a publish back at the front, and marks all on its topic as ordered. It waits for `flush`, because earlier QoS 0 messages

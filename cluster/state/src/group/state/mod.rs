@@ -39,7 +39,7 @@ use timers::{end_due, next_due};
 use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::ended_shares::EndedShares;
-use super::ordered_topics::OrderedTopics;
+use super::ordered_topics::{OrderedTopics, ordered_will_topic};
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
 use super::queue_rules::QueueRules;
@@ -239,7 +239,7 @@ impl GroupState {
             Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
             Command::AskKey(ask) => return encoded(&self.ask_key(&ask)),
             Command::SetLane(order) => return encoded(&self.set_lane(&order, effects)),
-            Command::OrderTopic(one) => self.ordered_topics.insert(&one.client, one.topic),
+            Command::OrderTopic(order) => return encoded(&self.order_topic(from.node, &order)),
             Command::Moved(moved) => self.moved(&moved, effects),
             Command::Restore(restore) => {
                 self.followed = None;
@@ -291,6 +291,7 @@ impl GroupState {
         };
         client.home = None;
         if client.is_connected() {
+            self.keep_will_topic_ordered(id, ordered_will_topic(&client));
             client.hold_will(offline.ended_index, offline.ended_ms);
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);

@@ -1,14 +1,13 @@
 //! Applies the Open of a CONNECT: sets the client's new owner, and handles the previous connection, session and will.
 
 use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Limits, Open, OpenReply, StorageLimit};
 
 use super::{Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
 use crate::group::clients::{Client, usage_of};
+use crate::group::ordered_topics::ordered_will_topic;
 use crate::group::sessions::SessionNo;
-use crate::group::topic_hash;
 use crate::group::users::Usage;
 
 impl GroupState {
@@ -48,7 +47,10 @@ impl GroupState {
         open.clean |= is_foreign;
         self.last_epoch += 1;
         effects.openers.insert(from);
-        self.keep_will_topic_ordered(&open.client, &client);
+        let topic = self.clients.get(&open.client).and_then(ordered_will_topic);
+        if topic != ordered_will_topic(&client) {
+            self.keep_will_topic_ordered(&open.client, topic);
+        }
         let mut reply = OpenReply {
             epoch: self.last_epoch,
             ordered_topics: self.ordered_topics.of(&open.client),
@@ -74,20 +76,6 @@ impl GroupState {
         self.note_limits(&open.client, &client);
         self.clients.insert(&open.client, client);
         reply
-    }
-
-    /// An Open can overtake the `OrderTopic` of the connection that it displaces.
-    fn keep_will_topic_ordered(&mut self, id: &[u8], new: &Client) {
-        let ordered = |client: &Client| {
-            let will = client.will.as_ref().filter(|will| will.qos > 0)?;
-            Some(topic_hash(&will.topic))
-        };
-        if self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
-            && let Some(topic) = self.clients.get(id).and_then(ordered)
-            && ordered(new) != Some(topic)
-        {
-            self.ordered_topics.insert(id, topic);
-        }
     }
 
     /// Returns the reply if the client cannot be opened now, whatever the limits are.

@@ -2,6 +2,7 @@
 
 mod durable;
 mod large;
+mod ordered_topics;
 mod recovery;
 mod returning;
 mod sn;

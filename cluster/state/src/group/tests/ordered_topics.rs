@@ -1,0 +1,52 @@
+//! A client's next connection learns of its ordered topics, or the previous one learns that it came too late.
+
+use flotte_proto::{OrderTopic, OrderTopicReply};
+
+use super::*;
+
+fn comes_too_late(rig: &mut Rig, epoch: u64, topic: u32) -> bool {
+    let order = OrderTopic {
+        client: "c".into(),
+        topic,
+        epoch,
+    };
+    OrderTopicReply::decode(rig.run(A, Command::OrderTopic(order)).0)
+        .unwrap()
+        .elsewhere
+}
+
+#[test]
+fn a_report_is_late_once_the_client_has_reached_another_node() {
+    let mut rig = Rig::default();
+    let epoch = rig.open(A, open(true, 0)).epoch;
+    assert!(!comes_too_late(&mut rig, epoch, 4));
+    assert_eq!(rig.open(A, open(true, 0)).ordered_topics, [4]);
+    assert!(!comes_too_late(&mut rig, epoch, 8));
+    assert_eq!(rig.open(B, open(true, 0)).ordered_topics, [4, 8]);
+    assert!(comes_too_late(&mut rig, epoch, 12));
+}
+
+#[test]
+fn the_topic_of_a_will_stays_ordered_when_its_node_dies() {
+    let mut rig = Rig::default();
+    let will = will(0).map(|will| OutboxMessage { qos: 1, ..will });
+    let epoch = rig
+        .open(
+            A,
+            Open {
+                will,
+                ..open(true, 0)
+            },
+        )
+        .epoch;
+    let offline = Offline {
+        client: "c".into(),
+        epoch,
+        ..Offline::default()
+    };
+    rig.run(B, Command::Offline(offline));
+    assert_eq!(
+        rig.open(B, open(true, 0)).ordered_topics,
+        [topic_hash(b"will")]
+    );
+}
