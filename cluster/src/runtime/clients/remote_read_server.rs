@@ -49,16 +49,7 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
             let Some(updates) = replica.stop.run_until_cancelled(updates).await else {
                 return Body::Error(format!("the replica of {group} here has stopped"));
             };
-            let updates = updates.unwrap_or_default();
-            SessionsResponse {
-                clients: updates
-                    .clients
-                    .iter()
-                    .map(|id| id.to_vec().into())
-                    .collect(),
-                all: updates.all,
-                ..SessionsResponse::default()
-            }
+            updates.unwrap_or_default().into()
         }
         Some(Ask::Retained(asked)) => SessionsResponse {
             retained: Some(reading::answer(Arc::clone(&replica.machine), asked).await),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotte_cluster_base::id::NodeId;
+use flotte_proto::SessionsResponse;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -35,6 +36,17 @@ pub struct Updates {
     pub clients: BTreeSet<Arc<[u8]>>,
     /// Any client of the node may have new messages.
     pub all: bool,
+}
+
+impl From<Updates> for SessionsResponse {
+    fn from(updates: Updates) -> Self {
+        let clients = updates.clients.iter().map(|id| id.to_vec().into());
+        Self {
+            clients: clients.collect(),
+            all: updates.all,
+            ..Self::default()
+        }
+    }
 }
 
 impl Updates {

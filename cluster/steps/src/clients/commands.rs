@@ -13,12 +13,7 @@ use flotte_proto::{
 
 /// Ends a connection. Removes the fields that some member does not understand yet.
 pub fn close(mut close: Close, level: FeatureLevel) -> session_command::Command {
-    if level < FeatureLevel::DURABLE_SESSIONS {
-        (close.sent_end, close.unsettled) = (None, false);
-    }
-    if level < FeatureLevel::EXACT_QUEUES {
-        close.ended_index = 0;
-    }
+    super::legacy::fit_close(&mut close, level);
     session_command::Command::Close(close)
 }
 

@@ -46,14 +46,12 @@ pub struct ShareTerms {
 impl ShareTerms {
     /// The command that joins with these terms. It leaves out what some node does not understand yet.
     pub fn join(&self, member: QueueKey, level: FeatureLevel) -> JoinShare {
-        let is_exact = level >= FeatureLevel::EXACT_QUEUES;
-        let remembers = is_exact && self.is_durable;
         let strategy = match self.strategy {
-            ShareStrategy::ByTopic if is_exact => ShareStrategy::WaitByTopic,
-            ShareStrategy::Sticky if is_exact => ShareStrategy::WaitSticky,
+            ShareStrategy::ByTopic => ShareStrategy::WaitByTopic,
+            ShareStrategy::Sticky => ShareStrategy::WaitSticky,
             other => other,
         };
-        JoinShare {
+        let mut join = JoinShare {
             share: member.share,
             client: member.client,
             epoch: member.epoch,
@@ -64,20 +62,18 @@ impl ShareTerms {
             limits: Some(self.limits),
             strategy: strategy.into(),
             // No QoS 2 message moves before the node has taken it.
-            restricted: level >= FeatureLevel::SHARE_REFUSALS,
-            remembers,
-            resumes: remembers && self.is_known,
-            counts_open: is_exact,
-            lanes: if level >= FeatureLevel::LANES {
-                self.lanes
-            } else {
-                0
-            },
+            restricted: true,
+            remembers: self.is_durable,
+            resumes: self.is_durable && self.is_known,
+            counts_open: true,
+            lanes: self.lanes,
             lane: None,
             ids: self.ids,
             credit: self.credit,
             turn: 0,
-        }
+        };
+        super::legacy::fit_join(&mut join, self.strategy, level);
+        join
     }
 }
 

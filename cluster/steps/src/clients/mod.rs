@@ -10,6 +10,7 @@ pub mod commands;
 pub mod fitting;
 pub mod intake;
 pub mod kicks;
+mod legacy;
 pub mod member;
 pub mod open;
 pub mod outbox;

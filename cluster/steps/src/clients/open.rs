@@ -7,6 +7,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{Kick, Open, OpenReply, Owner, StorageLimit};
 
+use super::legacy;
 use crate::refused::Refused;
 
 /// For this long after its arrival, a CONNECT may still displace a connection that its node had not seen yet.
@@ -65,24 +66,7 @@ impl OpenAttempt {
         is_wanted: impl FnOnce() -> bool,
     ) -> Self {
         open.displaces = if is_wanted() { arrived.displaces } else { 0 };
-        open.outbox_first = level >= FeatureLevel::RETURNED_WILLS;
-        open.returning_only &= level >= FeatureLevel::FULL_GROUPS;
-        open.sn.take_if(|_| level < FeatureLevel::SN_SESSIONS);
-        if level < FeatureLevel::OWNED_CLIENTS {
-            (open.user, open.owned, open.limits) = (None, false, None);
-            open.will.iter_mut().for_each(|will| will.author = None);
-        }
-        if let Some(author) = open.will.as_mut().and_then(|will| will.author.as_mut()) {
-            author.has_own_rules &= level >= FeatureLevel::OWN_RULES;
-        }
-        open.queue
-            .take_if(|_| level < FeatureLevel::DURABLE_SESSIONS);
-        if let Some(queue) = &mut open.queue {
-            queue.skips_settled = level >= FeatureLevel::EXACT_QUEUES;
-            if level < FeatureLevel::EXACT_QUEUES {
-                queue.unreceived_max = 0;
-            }
-        }
+        legacy::fit_open(&mut open, level);
         OpenAttempt {
             open,
             group,

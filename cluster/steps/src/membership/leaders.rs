@@ -117,16 +117,6 @@ impl Seats<'_> {
     }
 }
 
-/// The voter that should lead a group below feature level 9. Voters take turns in the order of their ids.
-pub fn preferred_leader(
-    group: GroupId,
-    voters: impl IntoIterator<Item = NodeId>,
-) -> Option<NodeId> {
-    let mut voters: Vec<NodeId> = voters.into_iter().collect();
-    voters.sort_unstable();
-    voters.get(group.0 as usize % voters.len().max(1)).copied()
-}
-
 /// For each group that this node leads instead of the preferred leader: how many checks in a row that leader has passed.
 #[derive(Debug, Default)]
 pub struct Handovers(BTreeMap<(GroupId, NodeId), u32>);
@@ -148,6 +138,7 @@ impl Handovers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::preferred_leader;
 
     #[test]
     fn three_voters_share_eight_groups() {

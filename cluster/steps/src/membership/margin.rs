@@ -10,7 +10,7 @@ use flotte_proto::Member;
 
 use super::Planner;
 use super::choice::is_up;
-use super::plan::{Voting, staying, step};
+use super::plan::Voting;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Margin {
@@ -41,26 +41,6 @@ impl Margin {
         }
     }
 
-    /// The margin of a session group below feature level 9. The placement does not say whether a move replaces a lost replica, so
-    /// each move counts.
-    pub fn of_sessions(
-        group: GroupId,
-        assigned: &ReplicaSet,
-        members: &BTreeMap<NodeId, Member>,
-        factor: u32,
-    ) -> Margin {
-        let now = &assigned.members;
-        let wanted = super::place(group, &staying(members), factor);
-        let has_lost = now.iter().any(|id| !members.contains_key(id));
-        if assigned.moving && !has_lost {
-            Margin::short(now.iter().all(|id| members[id].up))
-        } else if has_lost || now.len() < wanted.len() {
-            Margin::short(step(now, &wanted, members).is_some())
-        } else {
-            Margin::Full
-        }
-    }
-
     pub fn of_meta(
         status: &GroupStatus,
         members: &BTreeMap<NodeId, Member>,
@@ -85,7 +65,7 @@ impl Margin {
         Margin::short(voting.next().is_some())
     }
 
-    fn short(can_grow: bool) -> Margin {
+    pub(super) fn short(can_grow: bool) -> Margin {
         match can_grow {
             true => Margin::Growing,
             false => Margin::Stuck,

@@ -15,7 +15,7 @@ use flotte_proto::{
 use prost::Message as _;
 
 use super::sessions::{Ack, Connected, PendingSub};
-use crate::clients::acks::{GATHER, QueueKey, notify_waiters};
+use crate::clients::acks::{Acks, GATHER, QueueKey, notify_waiters};
 use crate::clients::commands::{group_route, set_group_route};
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
@@ -269,13 +269,13 @@ impl Process {
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
     }
 
+    pub(super) fn acks(&mut self, group: GroupId) -> &mut Acks {
+        let sessions = &mut self.incarnation().sessions;
+        sessions.settled.entry(group).or_default()
+    }
+
     pub fn flush_acks(&mut self, ctx: &mut Ctx, group: GroupId) {
-        let acks = self
-            .incarnation()
-            .sessions
-            .settled
-            .entry(group)
-            .or_default();
+        let acks = self.acks(group);
         let Some((mut settle, mut waiting)) = acks.poll() else {
             return;
         };

@@ -308,18 +308,8 @@ impl Process {
         match request.ask {
             Some(Ask::Updates(asked)) => {
                 let polls = Rc::clone(&replica.polls.core);
-                let updates = async move {
-                    let updates = polls.updates(id_of(asker.0), asked.begins).await;
-                    SessionsResponse {
-                        clients: updates
-                            .clients
-                            .iter()
-                            .map(|id| id.to_vec().into())
-                            .collect(),
-                        all: updates.all,
-                        ..SessionsResponse::default()
-                    }
-                };
+                let updates =
+                    async move { polls.updates(id_of(asker.0), asked.begins).await.into() };
                 replica.polls.waiting.insert(asker, updates.boxed_local());
                 self.after(ctx, UPDATES_EVERY, move |this, ctx| {
                     this.answer_poll(ctx, group, asker, SessionsResponse::default());

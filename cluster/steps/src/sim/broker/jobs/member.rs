@@ -340,12 +340,7 @@ impl Process {
         if numbers.is_empty() {
             return;
         }
-        let acks = self
-            .incarnation()
-            .sessions
-            .settled
-            .entry(group)
-            .or_default();
+        let acks = self.acks(group);
         for number in numbers {
             acks.handle_shared(key.clone(), *number, fate);
         }

@@ -337,12 +337,7 @@ impl Process {
         }
         let (key, group) = (session.key.clone(), session.group);
         let watcher = Arc::downgrade(&session.recorded) as _;
-        let acks = self
-            .incarnation()
-            .sessions
-            .settled
-            .entry(group)
-            .or_default();
+        let acks = self.acks(group);
         let is_urgent = acks.handle_settled(key, &fates, limits().window, &watcher);
         let delay = if is_urgent { ms(0) } else { GATHER };
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
