@@ -1,20 +1,18 @@
 //! The broker's requests to the session groups: admit a client, change its will, close its connection, or end its session.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, usage_of_open};
-use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands;
 use flotte_cluster_steps::clients::open::{KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, OrderTopic, OrderTopicReply,
-    Purge, PurgeReply, StoreTopicId,
+    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, Purge, PurgeReply, StoreTopicId,
 };
 use futures::future::BoxFuture;
 use prost::Message;
@@ -22,9 +20,6 @@ use tokio::sync::oneshot;
 
 use super::{Cluster, DurableSession, Survey};
 use crate::runtime::{FarUsage, Incarnation, Opening, limits_of, publish_returned};
-
-/// How often [`Cluster::order_topic`] checks whether its group still answers.
-const SILENCE_CHECK: Duration = Duration::from_millis(100);
 
 /// A committed CONNECT.
 #[derive(Debug)]
@@ -246,34 +241,6 @@ impl Cluster {
             .await?;
         self.release(reserved, index, user);
         ChangeWillReply::decode(reply).map_err(|_| Refused::NotServing)
-    }
-
-    /// Tells the later connections of a client to order their publishes on a [topic](super::topic_hash). The call proposes the
-    /// command. Resolves to `false` if it came too late for a connection at another node.
-    pub fn order_topic(&self, order: OrderTopic) -> BoxFuture<'static, bool> {
-        let Some(incarnation) = self.node.incarnation() else {
-            return Box::pin(async { false });
-        };
-        let (group, command) = (
-            incarnation.group_of(&order.client),
-            Command::OrderTopic(order),
-        );
-        let proposed = (incarnation.proposers).session_with(group, command, Some(Patience::Lazy));
-        Box::pin(async move {
-            let mut proposed = std::pin::pin!(proposed);
-            loop {
-                // A silent group must not block messages. It lets the client connect nowhere else, either.
-                let is_silent = incarnation.proposers.is_silent(group, BatchStream::Usual);
-                match tokio::time::timeout(SILENCE_CHECK, &mut proposed).await {
-                    Ok(Ok((_, reply))) => {
-                        return OrderTopicReply::decode(reply).is_ok_and(|reply| !reply.elsewhere);
-                    }
-                    Ok(Err(_)) => return false,
-                    Err(_) if is_silent => return true,
-                    Err(_) => {}
-                }
-            }
-        })
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.

@@ -12,6 +12,7 @@ mod lanes;
 mod logins;
 mod membership;
 mod operators;
+mod ordered_topics;
 mod publishes;
 mod queue_limits;
 mod quota_use;
@@ -362,12 +363,6 @@ impl Cluster {
     pub fn set_retained_budget(&self, bytes: u64) {
         let budget = &self.node.retained_budget;
         budget.store(bytes, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    /// Tells whether the last retained message of a client on a topic was ordered. For other ordered topics, see
-    /// [`Cluster::order_topic`].
-    pub fn was_ordered(&self, topic: &TopicName, client: &[u8]) -> bool {
-        self.node.meta.read().was_ordered(topic, client)
     }
 
     /// Tells whether a will that was held back yields to a retained message in the local replica.

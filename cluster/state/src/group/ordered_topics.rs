@@ -19,23 +19,29 @@ pub(super) struct OrderedTopics(pub RecentHashes<ENTRIES_MAX>);
 
 impl OrderedTopics {
     pub fn insert(&mut self, client: &[u8], topic: u32) {
-        self.0.insert(first_entry(client) | u64::from(topic));
+        self.0.insert(entry(client, topic));
     }
 
     pub fn of(&self, client: &[u8]) -> Vec<u32> {
-        let first = first_entry(client);
+        let first = entry(client, 0);
         let entries = self.0.range(first..=first | u64::from(u32::MAX));
         entries.map(|entry| entry as u32).collect()
     }
 }
 
 impl GroupState {
+    /// Records an ordered topic, unless a newer connection at another node already publishes without it.
     pub(super) fn order_topic(&mut self, from: NodeId, order: &OrderTopic) -> OrderTopicReply {
-        self.ordered_topics.insert(&order.client, order.topic);
         let client = self.clients.get(&order.client);
-        OrderTopicReply {
-            elsewhere: client.is_some_and(|one| one.epoch > order.epoch && one.opened_by != from),
+        let elsewhere = client.is_some_and(|one| one.epoch > order.epoch && one.opened_by != from)
+            && !self
+                .ordered_topics
+                .0
+                .contains(entry(&order.client, order.topic));
+        if !elsewhere {
+            self.ordered_topics.insert(&order.client, order.topic);
         }
+        OrderTopicReply { elsewhere }
     }
 
     /// No message waits for the `OrderTopic` of a will's topic. So an Open can overtake that command, or it can die with its node.
@@ -58,6 +64,6 @@ pub fn topic_hash(topic: &[u8]) -> u32 {
     (XxHash3_64::oneshot(topic) as u32) << 2
 }
 
-fn first_entry(client: &[u8]) -> u64 {
-    XxHash3_64::oneshot(client) << 32
+fn entry(client: &[u8], topic: u32) -> u64 {
+    XxHash3_64::oneshot(client) << 32 | u64::from(topic)
 }

@@ -223,6 +223,7 @@ impl Connection {
         if message.retain {
             message.routing = self.worker.shared.cluster().begin_routing();
         }
+        let report = self.report_early(&message);
         let refusal = refusal_of_retain(self.version, ticket);
         let command = message.retain.then(|| retain_command(&message, refusal));
         let qos2_commit = attempt.and_then(|one| self.commit_qos2(&message, one, command.clone()));
@@ -242,6 +243,7 @@ impl Connection {
         });
         self.waiting.push(Waiting {
             retain,
+            report,
             qos2_commit,
             ..Waiting::new(message, ticket)
         });

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use flotte_cluster::handle::{Cluster, topic_hash};
-use flotte_cluster::wire::{OrderTopic, OutboxMessage, RetainResult};
+use flotte_cluster::wire::OutboxMessage;
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::TopicName;
-use futures::FutureExt;
+use futures::future::BoxFuture;
 
 use super::wait_queue::Waiting;
 use crate::connection::Connection;
@@ -64,14 +64,21 @@ impl Connection {
             return others.is_some_and(|all| all.0.len() >= TOPICS_MAX || all.0.contains(&hash));
         }
         if qos == QoS::AtMostOnce && first != FirstTopic::reported(hash) {
-            drop(self.worker.shared.cluster().order_topic(OrderTopic {
-                client: self.session.client.as_bytes().clone(),
-                topic: hash,
-                epoch: self.epoch,
-            }));
+            let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
+            drop(cluster.order_topic(topic, client, self.epoch));
             self.add_ordered_topic(hash);
         }
         true
+    }
+
+    /// Begins the report of a retained QoS 0 message that will probably be ordered. Its client waits for no answer, and may
+    /// connect again before the message is committed.
+    pub(super) fn report_early(&self, message: &Outgoing) -> Option<BoxFuture<'static, bool>> {
+        let (cluster, topic) = (self.worker.shared.cluster(), &message.topic);
+        let is_expected = message.route_qos() == QoS::AtMostOnce
+            && (self.waiting.retains_reliably(topic)
+                || cluster.would_order_qos0(topic, message.publisher.as_bytes()));
+        is_expected.then(|| report_order(cluster, message))
     }
 
     /// Orders the topic of the next publish to be routed.
@@ -94,21 +101,12 @@ impl Connection {
     }
 }
 
-/// Lets the later connections of a publisher know that a retained message has made its topic ordered. Resolves to the result that
-/// the message is routed with. If a connection at another node has missed the report, this one must stay on the direct way too.
-pub(super) fn report_order(
-    cluster: &Cluster,
-    message: &Outgoing,
-    result: RetainResult,
-) -> impl Future<Output = RetainResult> + use<> {
-    let reported = cluster.order_topic(OrderTopic {
-        client: message.publisher.as_bytes().clone(),
-        topic: topic_hash(message.topic.as_str().as_bytes()),
-        epoch: message.origin.map_or(u64::MAX, |origin| origin.epoch),
-    });
-    reported.map(move |is_in_time| match result {
-        RetainResult::Ordered if !is_in_time => RetainResult::Stored,
-        RetainResult::OrderedUnmatched if !is_in_time => RetainResult::Unmatched,
-        _ => result,
-    })
+/// Lets the later connections of a publisher know that a retained message makes its topic ordered. Resolves to whether they will.
+pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> BoxFuture<'static, bool> {
+    let (topic, client) = (&message.topic, message.publisher.as_bytes());
+    if cluster.retains_in_group_of(topic, client) {
+        return Box::pin(async { true });
+    }
+    let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
+    cluster.order_topic(topic, client, epoch)
 }

@@ -375,10 +375,6 @@ impl Sessions {
         self.get(number).map(|session| session.limits)
     }
 
-    pub fn limits(&self, number: SessionNo) -> Option<QueueLimits> {
-        self.get(number).map(|session| session.limits)
-    }
-
     /// How many copies the full queue of a session has dropped.
     pub fn overflowed(&self, number: SessionNo) -> u64 {
         let session = self.get(number);

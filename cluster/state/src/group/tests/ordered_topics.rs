@@ -23,7 +23,10 @@ fn a_report_is_late_once_the_client_has_reached_another_node() {
     assert_eq!(rig.open(A, open(true, 0)).ordered_topics, [4]);
     assert!(!comes_too_late(&mut rig, epoch, 8));
     assert_eq!(rig.open(B, open(true, 0)).ordered_topics, [4, 8]);
-    assert!(comes_too_late(&mut rig, epoch, 12));
+    assert!(!comes_too_late(&mut rig, epoch, 8), "that node knows it");
+    for _ in 0..2 {
+        assert!(comes_too_late(&mut rig, epoch, 12));
+    }
 }
 
 #[test]
