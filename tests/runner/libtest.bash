@@ -18,7 +18,7 @@ run_suite() {
         "$executable" --list --format terse </dev/null | sed -n "s|: test\$|\t$executable|p" || return 1
     done <"$state.executables" >"$state.listed"
     [[ -s "$state.listed" ]] || { echo "error: the build has no tests of $suite" && return 1; }
-    select_tests "$suite" "$filter" <"$state.listed" | keep_wanted >"$state.selected" || return 1
+    select_tests "$suite" "$filter" <"$state.listed" | drop_repeats "$suite" "$state" | keep_wanted >"$state.selected" || return 1
     wc -l <"$state.selected" >"$state.total"
 
     # Two executables run at a time, so that the cores are busy while the last test of one waits.
@@ -31,6 +31,25 @@ run_suite() {
         wait "$job" || status=1
     done
     return "$status"
+}
+
+# drop_repeats SUITE STATE: copies the lines "TEST<tab>EXECUTABLE", except for the tests of tests/repeats.txt. Fails if a test there
+# does not exist, or has none that runs in its place.
+drop_repeats() {
+    local keeps_all="$FLOTTE_LONG"
+    [[ ! -s "$2.wanted" ]] || keeps_all=1
+    awk -v suite="$1" -v keeps_all="$keeps_all" '
+        FILENAME == ARGV[1] { if ($1 == suite) repeats[$2] = $3; next }
+        FILENAME == ARGV[2] { exists[$1]; next }
+        keeps_all || !($1 in repeats)
+        END {
+            for (name in repeats) if (!(name in exists && repeats[name] in exists) || repeats[name] in repeats) {
+                print "error: tests/repeats.txt: " name " must exist, and " repeats[name] " must run" >"/dev/stderr"
+                status = 1
+            }
+            exit status
+        }
+    ' "$root/tests/repeats.txt" "$2.listed" -
 }
 
 # Copies the lines "TEST<tab>EXECUTABLE" of the tests that `--test` or `--failed` name. Without names, it copies all lines.

@@ -12,6 +12,15 @@ provide() {
     [[ "$FLOTTE_PART" == quick ]] || need "$@" || true
 }
 
+# Puts temporary files into memory, if there is plenty. Syncs then cost no time. A killed node cannot tell the difference, and the
+# quick tests, the long ones, `faults` and `timing` use the disk.
+prefer_memory() {
+    local free_bytes
+    [[ -z "${TMPDIR:-}" && "$FLOTTE_PART" != quick && "$FLOTTE_LONG" == 0 ]] || return 0
+    free_bytes="$(findmnt --noheadings --bytes --output AVAIL --options nonoexec /dev/shm | tail -n 1)" || return 0
+    ((free_bytes < 10 << 30)) || export TMPDIR=/dev/shm
+}
+
 stage_build() {
     CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=80 build
 }
@@ -52,7 +61,8 @@ stage_conformance() {
 
 # A test may start its own cluster, and waits for most of its time. The budget of nodes (kit/budget.rs) limits the load.
 stage_cluster() {
-    cluster_tests "!$(timing_tests)|::soak::data_directories_stay_flat" "$(($(nproc) * 5))"
+    prefer_memory
+    cluster_tests "!$(timing_tests)|::soak::data_directories_stay_flat" "$(($(nproc) * 7))"
 }
 
 stage_timing() {
@@ -121,6 +131,7 @@ stage_deploy() {
 # The image and the package need a static binary, and a machine that can run containers.
 stage_image() {
     local status=0
+    prefer_memory
     tests/deploy/image || status=1
     tests/deploy/compose || status=1
     tests/deploy/package || status=1

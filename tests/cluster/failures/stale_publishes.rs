@@ -68,7 +68,8 @@ fn a_stale_message_from_a_hung_node_never_arrives_last() {
             futures::future::join_all(watchers.iter_mut().map(check)).await;
             let mut late = reconnect(other, Version::V311, connect(fresh("w"))).await;
             late.subscribe(&topic, 1).await;
-            assert_eq!(last_word(&mut late).await, "2", "retained");
+            late.take("2").await;
+            late.fence().await;
         }
     });
 }

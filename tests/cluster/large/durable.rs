@@ -103,7 +103,7 @@ fn partial_message_is_discarded_when_its_node_crashes() {
     let (id, topic, payload) = (fresh("d"), fresh("large"), noise(40 * MIB, 2));
     let (mut subscriber, _) = open(&cluster, 1, &id);
     subscriber.subscribe(&topic);
-    for _ in 0..2 {
+    for _ in 0..if is_long() { 2 } else { 1 } {
         let publisher = Raw::connect(cluster.mqtt(0));
         let (sent, topic) = (Arc::clone(&payload), topic.clone());
         let sending = thread::spawn(move || publisher.try_publish(&topic, 1, 1, &sent));

@@ -13,6 +13,8 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 
+use crate::large::is_long;
+
 const NODES: usize = 5;
 /// Exit code of a node that the cluster refuses.
 const REFUSED: Option<i32> = Some(1);
@@ -78,7 +80,7 @@ fn found_with_kills(seed: u64) {
 
 #[test]
 fn five_nodes_with_overlapping_lists_make_one_cluster() {
-    for seed in [1, 2, 3] {
+    for seed in 1..=if is_long() { 3 } else { 1 } {
         found_with_kills(seed);
     }
 }

@@ -1,6 +1,8 @@
 //! A will or a retained message gets its place in line once. Neither its QoS nor a repeat changes that place.
 
-use flotte_tests::broker::START_LIMIT;
+use std::time::Duration;
+
+use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::cluster::steady;
 use flotte_tests::wire::prop;
 use flotte_tests::{
@@ -8,7 +10,7 @@ use flotte_tests::{
     publish, until, will,
 };
 
-use crate::common::{durable, on_shared, reconnect};
+use crate::common::{ctl, durable, on_shared, reconnect};
 
 /// A subscriber that takes this many messages at a time.
 async fn reader(cluster: &Cluster, filter: &str, expiry_s: u32, window: u16) -> Client {
@@ -309,5 +311,59 @@ fn the_only_replica_in_a_cluster_syncs_each_ordered_qos_0_message() {
         });
         let syncs = syncs_of_ordered(&cluster.nodes).await;
         assert!(syncs >= 200.0, "{syncs}");
+    });
+}
+
+#[test]
+fn delivered_qos_0_does_not_fill_a_queue_that_a_reload_has_made_small() {
+    block_on(async {
+        let file = fresh_dir("small-queue").join("flotte.toml");
+        std::fs::write(&file, "").unwrap();
+        let node = Launch::new("home")
+            .env("FLOTTE_CONFIG", file.display())
+            .start();
+        let mut reader = reconnect(node.mqtt(), Version::V5, durable(Version::V5, "r")).await;
+        reader.subscribe("level", 1).await;
+        std::fs::write(&file, "[session]\nqueue_max_messages = 60\n").unwrap();
+        assert_eq!(ctl(node.admin(), &["reload"]).1, Some(0));
+        let hello = connect("s").will(will("level", "0").qos(1));
+        let mut sensor = Client::connect(node.mqtt(), Version::V5, hello).await;
+        // Half of the queue holds 450 ms of this stream. That is less than a lazy outcome waits.
+        for _ in 0..60 {
+            sensor.send(publish("level").payload("7")).await;
+            reader.take("7").await;
+            tokio::time::sleep(Duration::from_millis(15)).await;
+        }
+    });
+}
+
+#[test]
+fn a_gateway_may_change_the_qos_on_many_topics_at_once() {
+    on_shared(async |cluster| {
+        let id = fresh("gateway");
+        let mut reader = reader(cluster, &format!("{id}/#"), 60, 1).await;
+        let mut gateway = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
+        for number in 0..100 {
+            gateway
+                .publish(
+                    publish(format!("{id}/{number}"))
+                        .qos1(1)
+                        .retain()
+                        .payload("a"),
+                )
+                .await;
+        }
+        for number in 0..100 {
+            gateway
+                .send(publish(format!("{id}/{number}")).retain().payload("b"))
+                .await;
+        }
+        gateway.publish(publish(&id).qos1(1).payload("c")).await;
+        gateway.leave().await;
+        let mut next = reconnect(cluster.mqtt(2), Version::V5, connect(&id)).await;
+        next.publish(publish(format!("{id}/99")).payload("d")).await;
+        for payload in ["a"; 100].into_iter().chain(["b"; 100]).chain(["c", "d"]) {
+            reader.take(payload).await;
+        }
     });
 }

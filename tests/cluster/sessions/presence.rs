@@ -47,18 +47,24 @@ async fn watcher(node: SocketAddr, topic: &str) -> Client {
     watcher
 }
 
+/// Longer than a will waits for a previous owner.
+const SILENCE: Duration = Duration::from_secs(4);
+
 /// The last payload of each device, after a period of silence.
 async fn last_words(watcher: Client) -> Vec<String> {
-    // Longer than a will waits for a previous owner.
-    last_words_before(watcher, Duration::from_secs(4)).await
+    last_words_before(watcher, SILENCE).await
 }
 
-async fn last_words_before(mut watcher: Client, silence: Duration) -> Vec<String> {
+/// Like [`last_words`], but allows a longer silence until all devices but one are offline.
+async fn last_words_before(mut watcher: Client, mut silence: Duration) -> Vec<String> {
     let mut words = vec![String::new(); DEVICES];
     while let Ok(packet) = tokio::time::timeout(silence, watcher.next()).await {
         if packet.kind() == 3 {
             watcher.acknowledge(&packet).await;
             words[number_of(&packet)] = String::from_utf8(packet.payload()).expect("text");
+            if words.iter().filter(|word| *word == "offline").count() == DEVICES - 1 {
+                silence = SILENCE;
+            }
         }
     }
     words

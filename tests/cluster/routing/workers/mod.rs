@@ -36,8 +36,7 @@ async fn walk(mut run: Run, random: &mut StdRng) {
 
 #[test]
 fn any_mix_of_workers_gets_each_job() {
-    let is_long = std::env::var("FLOTTE_LONG").is_ok_and(|value| value == "1");
-    for mut random in seeds(if is_long { 50 } else { 6 }) {
+    for mut random in seeds(if crate::large::is_long() { 50 } else { 6 }) {
         block_on(async {
             walk(Run::start(Plan::draw(&mut random), None).await, &mut random).await
         });
