@@ -63,7 +63,7 @@ impl Handler for Echo {
                 let gate = Arc::clone(&self.gate);
                 Box::pin(async move {
                     drop(gate.read().await);
-                    Body::KickResponse(KickResponse {})
+                    Body::KickResponse(KickResponse::default())
                 })
             }
             _ => futures::future::pending().boxed(),
@@ -612,7 +612,7 @@ async fn a_request_of_a_later_version_is_reported_as_unknown() {
     a.knows(&b);
     connected(&a, &b).await;
     assert_eq!(UNKNOWN_REQUEST, "this is no request that the node knows");
-    let no_request = Body::KickResponse(KickResponse {});
+    let no_request = Body::KickResponse(KickResponse::default());
     let answer = a.network.call(b.id, no_request, LIMIT).await;
     assert!(matches!(answer, Err(CallError::Unknown)), "{answer:?}");
 }

@@ -1,10 +1,11 @@
 //! The broker's requests to the session groups: admit a client, change its will, close its connection, or end its session.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::{Usage, usage_of_open};
 use flotte_cluster_steps::clients::commands;
 use flotte_cluster_steps::clients::open::{KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
@@ -12,14 +13,15 @@ use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    ChangeWill, ChangeWillReply, Close, Limits, Open, OpenReply, Purge, PurgeReply, StoreTopicId,
+    ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge, PurgeReply,
+    StoreTopicId,
 };
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{Cluster, DurableSession, Survey};
-use crate::runtime::{FarUsage, Incarnation, Opening, limits_of, publish_returned};
+use crate::runtime::{FarUsage, Incarnation, Kicked, Opening, limits_of, publish_returned};
 
 /// A committed CONNECT.
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Cluster {
             OpenAttempt::new(group, open, survey.arrived, self.feature_level(), &wanted);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
         incarnation.acks.flush(group);
-        let (index, reply, kicked) = loop {
+        let (index, mut reply, kicked) = loop {
             let (index, reply) = self.propose_open(&incarnation, group, &mut attempt).await?;
             match attempt.handle_reply(&reply, &wanted, Instant::now()) {
                 Order::Propose => {}
@@ -95,10 +97,9 @@ impl Cluster {
             reserved.usage.sessions = 0;
         }
         self.release(reserved, index, attempt.open.user.as_deref());
-        if let Some(kicked) = kicked.clone() {
-            let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
-        }
         let open = attempt.open;
+        self.await_previous(&incarnation, &open.client, kicked.clone(), &mut reply)
+            .await;
         let durable = match reply.durable {
             true => {
                 let durable =
@@ -122,6 +123,41 @@ impl Cluster {
             ordered_topics: reply.ordered_topics,
             durable,
         })
+    }
+
+    /// Waits until the previous connection of a client is closed, and has [handed over](Cluster::hand_over).
+    async fn await_previous(
+        &self,
+        incarnation: &Incarnation,
+        client: &Bytes,
+        kicked: Option<Kicked>,
+        reply: &mut OpenReply,
+    ) {
+        // The kick of a closed connection only waits.
+        let kick_closed = || {
+            let node = NodeId(NonZeroU64::new(reply.unsettled_at)?.get());
+            let running = self.node.meta.read().members().get(&node)?.incarnation;
+            Some(incarnation.kicks.kick(Kick {
+                group: incarnation.group_of(client).0,
+                client: client.clone(),
+                epoch: reply.epoch - 1,
+                node_id: node.0,
+                incarnation: running,
+                session: false,
+            }))
+        };
+        if let Some(kicked) = kicked.or_else(kick_closed) {
+            let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
+            let topics = incarnation.kicks.handovers.ordered_topics(client);
+            reply.ordered_topics.extend(topics);
+        }
+    }
+
+    /// Call this before [`Cluster::close`]. If the client connects again at once, its CONNACK waits for `enqueued`.
+    pub fn hand_over(&self, client: Bytes, enqueued: BoxFuture<'static, ()>) {
+        if let Some(incarnation) = self.node.incarnation() {
+            incarnation.kicks.handovers.add_publishes(client, enqueued);
+        }
     }
 
     /// Adds what this node knows of the cluster to an Open.

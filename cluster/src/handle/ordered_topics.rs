@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::topic_hash;
 use flotte_cluster_state::ledger::BatchStream;
@@ -23,15 +24,18 @@ impl Cluster {
         self.node.meta.read().was_ordered(topic, client)
     }
 
-    /// Tells whether the local replica would order a client's retained message of QoS 0. This knows no device topics.
-    pub fn would_order_qos0(&self, topic: &TopicName, client: &[u8]) -> bool {
-        self.node.meta.read().would_order_qos0(topic, client)
-    }
-
     /// Tells whether the client's own session group retains a topic. That group needs no [`Cluster::order_topic`].
     pub fn retains_in_group_of(&self, topic: &TopicName, client: &[u8]) -> bool {
         let own = self.node.incarnation().map(|one| one.group_of(client));
         own == Some(self.retaining_group(topic.as_str()))
+    }
+
+    /// Names a topic to a connection whose Open comes just before [`Cluster::order_topic`].
+    pub fn hand_over_topic(&self, topic: &TopicName, client: Bytes) {
+        if let Some(incarnation) = self.node.incarnation() {
+            let hash = topic_hash(topic.as_str().as_bytes());
+            incarnation.kicks.handovers.add_topics(client, vec![hash]);
+        }
     }
 
     /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves to

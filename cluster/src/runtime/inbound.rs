@@ -218,12 +218,14 @@ async fn kick(node: Arc<Node>, request: KickRequest) -> Body {
     let Some(kick) = request.kick else {
         return error("a kick without its order");
     };
+    let mut ordered_topics = Vec::new();
     if let Some(incarnation) = node.incarnation()
         && incarnation.me == target(&kick)
     {
         incarnation.kicks.execute(&kick).await;
+        ordered_topics = incarnation.kicks.handovers.ordered_topics(&kick.client);
     }
-    Body::KickResponse(KickResponse {})
+    Body::KickResponse(KickResponse { ordered_topics })
 }
 
 async fn read_index(node: Arc<Node>, request: ReadIndexRequest) -> Body {

@@ -27,6 +27,7 @@ use super::disk::run_upkeep;
 use super::incarnation::Incarnation;
 use super::incarnation::ack_batching::AckBatcher;
 use super::incarnation::enqueuer::Enqueuer;
+use super::incarnation::handovers::Handovers;
 use super::incarnation::kicks::Kicker;
 use super::incarnation::large_messages::Transfers;
 use super::incarnation::read_index::Reads;
@@ -297,6 +298,7 @@ impl Runtime {
             reads: Reads::start(node.id, network(), node.meta_group.clone(), &tasks),
             kicks: Arc::new(Kicker {
                 core: Mutex::new(Kicks::new(me)),
+                handovers: Handovers::new(tasks.clone()),
                 network: network(),
                 meta: meta(),
                 local: Arc::clone(&node.local),

@@ -1890,6 +1890,9 @@ pub struct OpenReply {
     /// Since level 10: the topics of the client's earlier `OrderTopic` commands.
     #[prost(fixed32, repeated, tag = "12")]
     pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
+    /// Since level 10: the node of the previous connection, if it may still route its publishes; 0 = none.
+    #[prost(uint64, tag = "13")]
+    pub unsettled_at: u64,
     /// Nothing changed, because a restore is unfinished. From feature level 5 on.
     #[prost(bool, tag = "50")]
     pub restoring: bool,
@@ -2880,6 +2883,9 @@ pub struct ClientRecord {
     /// From feature level 9 on.
     #[prost(message, optional, tag = "12")]
     pub sn: ::core::option::Option<SnRecord>,
+    /// Since level 10: the previous connection, if this one has waited for its handover; 0 = none.
+    #[prost(uint64, tag = "13")]
+    pub awaited_epoch: u64,
 }
 /// What the durable session of an MQTT-SN client keeps beyond that of MQTT.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3814,8 +3820,12 @@ pub struct KickRequest {
     #[prost(message, optional, tag = "1")]
     pub kick: ::core::option::Option<Kick>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KickResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KickResponse {
+    /// The hashes of the connection's ordered topics. The next connection's `Open` may have come before their `OrderTopic`.
+    #[prost(fixed32, repeated, tag = "1")]
+    pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
+}
 /// Asks for the node's client count. With `shed`, the node redirects the clients above `keep` to the nodes in `to`, rate-limited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {

@@ -312,8 +312,8 @@ pub(crate) async fn under_load(
         publishers.push(tokio::spawn(publisher(roamer, publish(topic))));
     }
     let retained = format!("{root}/retained");
-    let keeper = Roamer::new(&world, 0, Version::V5);
-    let keeper = tokio::spawn(publisher(keeper, publish(&retained).retain()));
+    let retainer = Roamer::new(&world, 0, Version::V5);
+    let retainer = tokio::spawn(publisher(retainer, publish(&retained).retain()));
     tokio::time::sleep(AROUND).await;
     let cluster = change(cluster).await;
     tokio::time::sleep(AROUND).await;
@@ -335,7 +335,7 @@ pub(crate) async fn under_load(
         judge(&format!("topic {number}"), &published[index], &stays);
     }
     assert!(moves >= 8, "each was sent away at least once: {moves}");
-    let newest = keeper.await.expect("no panic").acked.len() - 1;
+    let newest = retainer.await.expect("no panic").acked.len() - 1;
     for node in 0..3 {
         let mut reader = cluster.client(node, Version::V311).await;
         reader.subscribe(&retained, 1).await;

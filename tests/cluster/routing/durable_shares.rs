@@ -171,12 +171,12 @@ fn a_slow_member_holds_up_nobody() {
         let topic = fresh("t");
         let filter = format!("$share/g/{topic}");
         let id = fresh("d");
-        let mut keeper = come(cluster.mqtt(0), &id).await;
-        keeper.subscribe(&filter, 1).await;
+        let mut retainer = come(cluster.mqtt(0), &id).await;
+        retainer.subscribe(&filter, 1).await;
         let mut slow = narrow(cluster, 1, 1).await;
         slow.subscribe(&filter, 1).await;
         say(cluster.mqtt(2), &topic, 1, 0, 50).await;
-        let got = take_from(std::slice::from_mut(&mut keeper), 49).await;
+        let got = take_from(std::slice::from_mut(&mut retainer), 49).await;
         assert_eq!(got.len(), 49, "{got:?}");
         assert_eq!(slow.collect_to_fence().await.len(), 1);
     });

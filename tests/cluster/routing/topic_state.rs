@@ -1,6 +1,6 @@
 //! A will or a retained message gets its place in line once. Neither its QoS nor a repeat changes that place.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::cluster::steady;
@@ -364,6 +364,37 @@ fn a_gateway_may_change_the_qos_on_many_topics_at_once() {
         next.publish(publish(format!("{id}/99")).payload("d")).await;
         for payload in ["a"; 100].into_iter().chain(["b"; 100]).chain(["c", "d"]) {
             reader.take(payload).await;
+        }
+    });
+}
+
+#[test]
+fn a_client_that_reconnects_at_once_does_not_overtake_its_retained_messages() {
+    on_shared(async |cluster| {
+        let (mut checked, end) = (0, Instant::now() + 4 * START_LIMIT);
+        while checked < 30 {
+            assert!(Instant::now() < end, "only {checked} reconnects were quick");
+            let topic = fresh("state");
+            let mut reader = reader(cluster, &topic, 60, 1).await;
+            let mut first =
+                reconnect(cluster.mqtt(checked % 3), Version::V5, connect(&topic)).await;
+            first
+                .publish(publish(&topic).qos1(1).retain().payload("a"))
+                .await;
+            let open = reader.recv_publish().await;
+            let began = Instant::now();
+            first.send(publish(&topic).retain().payload("b")).await;
+            first.leave().await;
+            let mut next = reconnect(cluster.mqtt(1), Version::V5, connect(&topic)).await;
+            // No CONNACK waits for a stalled node.
+            if began.elapsed() < Duration::from_millis(250) {
+                next.publish(publish(&topic).payload("c")).await;
+                next.fence().await;
+                reader.acknowledge(&open).await;
+                reader.take("b").await;
+                reader.take("c").await;
+                checked += 1;
+            }
         }
     });
 }

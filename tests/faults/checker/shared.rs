@@ -1,11 +1,11 @@
 //! P1 for shared subscriptions: an acknowledged message reaches a member at least once, if one member stays connected. Without
 //! faults or disconnects, it reaches only one member.
 //!
-//! The publisher's node, the *keeper*, chooses a member and holds the message until that member acknowledges it. If the member or
+//! The publisher's node, the *origin*, chooses a member and holds the message until that member acknowledges it. If the member or
 //! its node fails, another member gets it. A message is *in flight* until a healthy member has had time to receive it; faults and
 //! disconnects extend that time. Delivery is required if both conditions hold:
 //! - *a member stays*: it subscribed before the message was sent, and stays connected while the message is in flight;
-//! - *the keeper stays*: it has no fault and disconnects no clients while the message is in flight. A keeper that is
+//! - *the origin stays*: it has no fault and disconnects no clients while the message is in flight. An origin that is
 //!   gone leaves the message with the one member that it chose, so the message may be lost if that member disconnects.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use super::{MARGIN_MS, View, Violation};
 use crate::schedule::NODE_DOWN_AFTER_MS;
 
 const MARGIN: Micros = MARGIN_MS * 1_000;
-/// How long it may take until a keeper knows that a member is gone.
+/// How long it may take until an origin knows that a member is gone.
 const TOLD_MAX: Micros = NODE_DOWN_AFTER_MS * 1_000 + MARGIN;
 
 pub fn check(view: &View<'_>) -> Vec<Violation> {
@@ -123,7 +123,7 @@ fn must_come(view: &View<'_>, message: &Message, members: &[Member<'_>]) -> bool
     let (Some(acked), Some(settled)) = (message.acked, view.settled) else {
         return false;
     };
-    let Some(keeper) = view.connections.get(&message.conn) else {
+    let Some(origin) = view.connections.get(&message.conn) else {
         return false;
     };
     let until = under_way(view, message.sent, acked, members).min(settled);
@@ -132,7 +132,7 @@ fn must_come(view: &View<'_>, message: &Message, members: &[Member<'_>]) -> bool
             && matches(member.filter, &message.topic)
             && member.connection.lives_until(until)
     };
-    members.iter().any(stays) && is_well(view, keeper.node, message.sent, until)
+    members.iter().any(stays) && is_well(view, origin.node, message.sent, until)
 }
 
 /// The latest time at which a message may still be in flight to a member.
@@ -166,7 +166,7 @@ fn is_well(view: &View<'_>, node: u8, from: Micros, to: Micros) -> bool {
         && !view.lost_clients(node, from, to)
 }
 
-/// Whether a second delivery had no reason: both members stay connected, and their nodes and the keeper are healthy. The order of
+/// Whether a second delivery had no reason: both members stay connected, and their nodes and the origin are healthy. The order of
 /// the two deliveries is ignored, because clients may record them late.
 fn one_was_enough(
     view: &View<'_>,
@@ -174,13 +174,13 @@ fn one_was_enough(
     (_, one): Came<'_>,
     (again, other): Came<'_>,
 ) -> bool {
-    let Some(keeper) = view.connections.get(&message.conn) else {
+    let Some(origin) = view.connections.get(&message.conn) else {
         return false;
     };
     let (from, to) = (message.sent, again + MARGIN);
     let stays =
         |member: &Connection| member.lives_until(to) && is_well(view, member.node, from, to);
-    stays(one) && stays(other) && is_well(view, keeper.node, from, to)
+    stays(one) && stays(other) && is_well(view, origin.node, from, to)
 }
 
 fn violation(what: &str, message: &Message, mut conns: Vec<u32>) -> Violation {

@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::handovers::Handovers;
 use crate::local;
 use crate::local::Local;
 
@@ -24,6 +25,7 @@ pub type Kicked = Shared<BoxFuture<'static, Answer>>;
 pub struct Kicker {
     /// Lock it before the meta state.
     pub core: Mutex<Kicks<Waiter>>,
+    pub handovers: Handovers,
     pub network: Network,
     pub meta: Arc<MetaMachine>,
     pub local: Arc<dyn Local>,
@@ -75,7 +77,11 @@ impl Kicker {
                     kick: Some(kick.clone()),
                 });
                 match self.network.call(to, request, CALL_TIMEOUT).await {
-                    Ok(Body::KickResponse(_)) => self.step(|core| core.handle_done(&kick)),
+                    Ok(Body::KickResponse(answer)) => {
+                        let client = kick.client.clone();
+                        self.handovers.add_topics(client, answer.ordered_topics);
+                        self.step(|core| core.handle_done(&kick));
+                    }
                     _ => self.step(|core| core.handle_unanswered(kick)),
                 }
             }
@@ -87,7 +93,7 @@ impl Kicker {
         }
     }
 
-    /// Resolves when the local broker has ended the connection or session.
+    /// Resolves when the local broker has ended the connection or session, and has finished its publishes.
     pub async fn execute(&self, kick: &Kick) {
         let (done, closed) = oneshot::channel::<()>();
         let order = local::Kick {
@@ -97,5 +103,6 @@ impl Kicker {
         };
         self.local.kick(order, Box::new(move || drop(done)));
         let _ = closed.await;
+        self.handovers.finish(&kick.client).await;
     }
 }

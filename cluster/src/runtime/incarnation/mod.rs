@@ -2,6 +2,7 @@
 
 pub mod ack_batching;
 pub mod enqueuer;
+pub mod handovers;
 pub mod kicks;
 pub mod large_messages;
 pub mod read_index;

@@ -8,10 +8,14 @@ use twox_hash::XxHash3_64;
 
 use super::clients::Client;
 use super::state::GroupState;
+use crate::fences::FENCED_MS;
 use crate::recent_hashes::RecentHashes;
 
 /// The oldest entry is forgotten first. The next connection that needs it brings it back.
 const ENTRIES_MAX: usize = 16_384;
+
+/// Half the time that a CONNECT waits for the previous connection.
+const HANDOVER_MS: u64 = 250;
 
 /// Each entry has the hash of a client in its upper half, and that of a topic in its lower half.
 #[derive(Debug, Default)]
@@ -32,16 +36,24 @@ impl OrderedTopics {
 impl GroupState {
     /// Records an ordered topic, unless a newer connection at another node already publishes without it.
     pub(super) fn order_topic(&mut self, from: NodeId, order: &OrderTopic) -> OrderTopicReply {
-        let client = self.clients.get(&order.client);
-        let elsewhere = client.is_some_and(|one| one.epoch > order.epoch && one.opened_by != from)
-            && !self
-                .ordered_topics
-                .0
-                .contains(entry(&order.client, order.topic));
+        let will_hear = |one: &Client| {
+            one.awaited_epoch == order.epoch && one.is_connected() && self.hands_over(one)
+        };
+        let misses =
+            |one: &Client| one.epoch > order.epoch && one.opened_by != from && !will_hear(one);
+        let key = entry(&order.client, order.topic);
+        let elsewhere = self.clients.get(&order.client).is_some_and(misses)
+            && !self.ordered_topics.0.contains(key);
         if !elsewhere {
             self.ordered_topics.insert(&order.client, order.topic);
         }
         OrderTopicReply { elsewhere }
+    }
+
+    /// Tells whether a connection has just ended with publishes in flight. The next one then waits for the node of that connection.
+    pub(super) fn hands_over(&self, client: &Client) -> bool {
+        self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
+            && self.time_ms + FENCED_MS < client.unsettled_until_ms + HANDOVER_MS
     }
 
     /// No message waits for the `OrderTopic` of a will's topic. So an Open can overtake that command, or it can die with its node.

@@ -1,6 +1,8 @@
 //! Finds the topics on which one client retains both at QoS 0 and at a higher QoS. These take different ways to a subscriber, so
 //! such messages must be *ordered* (P6). A client that keeps to one way pays nothing.
 
+use std::cell::LazyCell;
+
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{HashesRecord, RetainedMessage};
 
@@ -30,34 +32,25 @@ impl MixedTopics {
             self.entries
                 .insert(hash(other.topic(), other.publisher()) | MIXED);
         }
-        let (topic, client, is_qos0) = (&message.topic, &message.publisher, message.qos == 0);
-        let own = if is_qos0 {
+        let shown = former
+            .filter(|former| is_own(former))
+            .map(|former| former.is_ordered() || (former.qos() == 0) != (message.qos == 0));
+        let own = if message.qos == 0 {
             DELETED_AT_QOS0
         } else {
             DELETED_RELIABLY
         };
-        let is_mixed = self.is_mixed(topic, client, own, former);
+        let key = LazyCell::new(|| hash(&message.topic, &message.publisher));
+        let is_mixed = shown.unwrap_or_else(|| {
+            self.entries
+                .range(*key..=*key | MIXED)
+                .any(|entry| entry != *key | own)
+        });
         if message.payload.is_empty() {
             self.entries
-                .insert(hash(topic, client) | if is_mixed { MIXED } else { own });
+                .insert(*key | if is_mixed { MIXED } else { own });
         }
         is_mixed
-    }
-
-    /// Tells whether a client's retained message of QoS 0 would be ordered now. `stored` is the topic's message.
-    pub fn would_order_qos0(&self, topic: &[u8], client: &[u8], stored: Option<&Retained>) -> bool {
-        self.is_mixed(topic, client, DELETED_AT_QOS0, stored)
-    }
-
-    /// `kind` is the entry that the new message would leave as a deletion.
-    fn is_mixed(&self, topic: &[u8], client: &[u8], kind: u64, stored: Option<&Retained>) -> bool {
-        if let Some(own) = stored.filter(|stored| stored.publisher() == client) {
-            return own.is_ordered() || (own.qos() == 0) != (kind == DELETED_AT_QOS0);
-        }
-        let key = hash(topic, client);
-        self.entries
-            .range(key..=key | MIXED)
-            .any(|entry| entry != key | kind)
     }
 
     /// Tells whether the last retained message of a client on a topic was ordered. `stored` is the topic's message.

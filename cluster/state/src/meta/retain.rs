@@ -49,12 +49,6 @@ impl MetaState {
         )
     }
 
-    /// Tells whether a client's retained message of QoS 0 would be ordered now.
-    pub fn would_order_qos0(&self, topic: &TopicName, client: &[u8]) -> bool {
-        let (text, stored) = (topic.as_str().as_bytes(), self.retained.tree().get(topic));
-        self.mixed_topics.would_order_qos0(text, client, stored)
-    }
-
     /// The number of partial retained messages, and the bytes that they will count against the limits.
     pub fn assembling(&self) -> (usize, u64) {
         (self.assemblies.len(), self.assemblies.bytes())

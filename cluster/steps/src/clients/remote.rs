@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_page_saves_the_next_fetch_unless_news_came_meanwhile() {
+    fn the_last_page_saves_the_next_fetch_unless_updates_came_meanwhile() {
         let fetches_again = |rest, notifications| {
             let mut reading = Reading::default();
             assert!(reading.poll_fetch(0, 1));

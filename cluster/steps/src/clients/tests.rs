@@ -135,7 +135,7 @@ fn a_poll_asks_for_all_clients_unless_its_replica_answered_the_previous_one() {
 }
 
 #[test]
-fn a_page_is_not_older_than_the_news_of_any_replica() {
+fn a_page_is_not_older_than_the_updates_of_any_replica() {
     let mut source = Source::default();
     source.handle_updates(NodeId(1), 7);
     source.handle_updates(NodeId(2), 5);

@@ -14,18 +14,22 @@ use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version, codec};
 use flotte_transport::LayerError;
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::{Instrument as _, debug};
 
 use super::guard::ConnectionGuard;
-use super::publish::unflushed::Unflushed;
+use super::publish::orphaned::Orphans;
 use super::{Connection, End};
 use crate::activity::Direction;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{Wake, now_ms};
+
+/// Ordered QoS 0 has no acknowledgement, so it counts as in flight for this long after the last packet.
+const IN_FLIGHT_MS: u64 = 1_000;
 
 impl Connection {
     /// Closes the connection. If thousands of clients have gone at once, their closes are spread over the worker's turns.
@@ -77,6 +81,7 @@ impl Connection {
             && self.session.inbound().lock().is_settled()
             && !self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
         let routed = self.leave_waiting(&end);
+        self.hand_over(routed.clone());
         // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {
             requests.close(&shared.router);
@@ -101,10 +106,35 @@ impl Connection {
         }
     }
 
+    /// Lets the client's next connection wait for the publishes that nobody will repeat.
+    fn hand_over(&self, routed: Option<Orphans>) {
+        let is_recent = self.worker.wheel.now_ms() < self.last_read_ms + IN_FLIGHT_MS;
+        let has_ordered_qos0 = self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
+        if routed.is_some() || is_recent && has_ordered_qos0 {
+            let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
+            cluster.hand_over(client.clone(), self.enqueued(routed));
+        }
+    }
+
+    /// Resolves when the session groups have the publishes of this connection, or do not answer.
+    fn enqueued(&self, routed: Option<Orphans>) -> BoxFuture<'static, ()> {
+        let (cluster, client) = (
+            self.worker.shared.cluster().clone(),
+            self.session.client.clone(),
+        );
+        let mut groups = self.unflushed();
+        Box::pin(async move {
+            if let Some(routed) = routed {
+                groups.add(routed.await);
+            }
+            let _ = groups.flush(cluster, client).await;
+        })
+    }
+
     fn commit_end(
         &self,
         end: &End,
-        routed: Option<JoinHandle<Unflushed>>,
+        routed: Option<Orphans>,
         is_settled: bool,
     ) -> Option<JoinHandle<()>> {
         let shared = &self.worker.shared;
@@ -137,20 +167,11 @@ impl Connection {
         let may_fire = !discard_will && will_after_s.is_none() && *end != End::TakenOver;
         // A group stores no QoS 2 publish for a session that has ended.
         let ends_stored = expiry_s == Some(0) && self.session.is_durable();
-        let mut groups = self.unflushed();
-        let is_in_flight = routed.is_some() || !is_settled && !groups.is_empty();
+        let is_in_flight = routed.is_some() || !is_settled && !self.unflushed().is_empty();
         if !(may_fire && is_in_flight || ends_stored && routed.is_some()) {
             return Some(shared.commit_close(close));
         }
-        let (cluster, client) = (shared.cluster().clone(), self.session.client.clone());
-        let enqueued = async move {
-            if let Some(routed) = routed {
-                groups.add(routed.await.unwrap_or_default());
-            }
-            // The Close is due even if a group does not answer.
-            let _ = groups.flush(cluster, client).await;
-        };
-        Some(shared.commit_close_behind(enqueued.boxed(), close))
+        Some(shared.commit_close_behind(self.enqueued(routed), close))
     }
 
     /// Stops sending from the durable queue. Returns the first sequence number that was not sent.

@@ -19,7 +19,6 @@ use flotte_mqtt::session::{Begin, Message, Ticket};
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{PacketId, QoS, Version};
 use flotte_otlp::{Outcome, Span, Store, Tracer};
-use tokio::task::JoinHandle;
 use tracing::debug;
 
 use super::events::{DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
@@ -28,6 +27,7 @@ use super::{Connection, End};
 use crate::metrics::Count;
 use crate::router::{AckTarget, Completion, Full, Outgoing, refusal_of_retain, retain_command};
 use crate::session::now_ms;
+use orphaned::Orphans;
 use unflushed::Unflushed;
 use wait_queue::{Verdict, Waiting};
 
@@ -223,7 +223,6 @@ impl Connection {
         if message.retain {
             message.routing = self.worker.shared.cluster().begin_routing();
         }
-        let report = self.report_early(&message);
         let refusal = refusal_of_retain(self.version, ticket);
         let command = message.retain.then(|| retain_command(&message, refusal));
         let qos2_commit = attempt.and_then(|one| self.commit_qos2(&message, one, command.clone()));
@@ -243,14 +242,13 @@ impl Connection {
         });
         self.waiting.push(Waiting {
             retain,
-            report,
             qos2_commit,
             ..Waiting::new(message, ticket)
         });
     }
 
     /// Hands the waiting publishes of a closing connection to a background task.
-    pub(super) fn leave_waiting(&mut self, end: &End) -> Option<JoinHandle<Unflushed>> {
+    pub(super) fn leave_waiting(&mut self, end: &End) -> Option<Orphans> {
         let mut queue = std::mem::take(&mut self.waiting);
         if queue.is_held_back() {
             queue.leave_to_outbox();

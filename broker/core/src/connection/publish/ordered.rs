@@ -71,16 +71,6 @@ impl Connection {
         true
     }
 
-    /// Begins the report of a retained QoS 0 message that will probably be ordered. Its client waits for no answer, and may
-    /// connect again before the message is committed.
-    pub(super) fn report_early(&self, message: &Outgoing) -> Option<BoxFuture<'static, bool>> {
-        let (cluster, topic) = (self.worker.shared.cluster(), &message.topic);
-        let is_expected = message.route_qos() == QoS::AtMostOnce
-            && (self.waiting.retains_reliably(topic)
-                || cluster.would_order_qos0(topic, message.publisher.as_bytes()));
-        is_expected.then(|| report_order(cluster, message))
-    }
-
     /// Orders the topic of the next publish to be routed.
     #[cold]
     pub(super) fn begin_order(&mut self, first: Waiting) {
@@ -104,6 +94,7 @@ impl Connection {
 /// Lets the later connections of a publisher know that a retained message makes its topic ordered. Resolves to whether they will.
 pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> BoxFuture<'static, bool> {
     let (topic, client) = (&message.topic, message.publisher.as_bytes());
+    cluster.hand_over_topic(topic, client.clone());
     if cluster.retains_in_group_of(topic, client) {
         return Box::pin(async { true });
     }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use flotte_cluster::fences::FENCED_MS;
 use flotte_mqtt::Version;
 use flotte_otlp::{Outcome, Span};
+use futures::future::{BoxFuture, FutureExt, Shared};
 use metrics::counter;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::unflushed::Unflushed;
@@ -26,6 +26,9 @@ const BYTES_MAX: usize = 64 << 20;
 /// the client's next connection last. Otherwise they could follow newer messages.
 const SILENT_GROUP_MAX: Duration = Duration::from_millis(FENCED_MS / 4);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Resolves when the waiting publishes of a closed connection are routed, to the session groups that got them.
+pub(in crate::connection) type Orphans = Shared<BoxFuture<'static, Unflushed>>;
 
 /// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,12 +59,12 @@ impl OrphanUsage {
 }
 
 impl Worker {
-    /// Spawns a task that routes the waiting publishes in order. The task returns the session groups that got them.
+    /// Spawns a task that routes the waiting publishes in order.
     pub(super) fn route_later(
         self: &Rc<Self>,
         mut queue: WaitQueue,
         version: Version,
-    ) -> Option<JoinHandle<Unflushed>> {
+    ) -> Option<Orphans> {
         if queue.is_empty() {
             return None;
         }
@@ -73,7 +76,7 @@ impl Worker {
         self.orphans.update(|orphans| orphans.with(bytes));
         self.shared.closing.fetch_add(1, Ordering::AcqRel);
         let (worker, me) = (Rc::clone(self), self.shared.cluster().me());
-        Some(tokio::task::spawn_local(async move {
+        let task = tokio::task::spawn_local(async move {
             let (mut groups, began) = (Unflushed::default(), Instant::now());
             while !queue.is_empty() {
                 let routable = poll_fn(|cx| queue.poll_routable(cx));
@@ -93,7 +96,8 @@ impl Worker {
             worker.orphans.update(|orphans| orphans.without(bytes));
             worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
             groups
-        }))
+        });
+        Some(task.map(Result::unwrap_or_default).boxed().shared())
     }
 
     /// Moves the retained messages that wait for a silent session group to a task of their own. The proposer bounds their number.

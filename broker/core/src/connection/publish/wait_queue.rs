@@ -41,8 +41,6 @@ pub struct Waiting {
     pub(super) record: Option<Kind>,
     /// Set by [`WaitQueue::hold_back`].
     pub(super) obstacle: Option<BoxFuture<'static, ()>>,
-    /// A [`report_order`] that began with the commit.
-    pub(super) report: Option<BoxFuture<'static, bool>>,
     /// Set by [`WaitQueue::report_order`].
     pub(super) is_reported: bool,
     /// Set by [`WaitQueue::begin_order`].
@@ -78,7 +76,6 @@ impl Waiting {
             stored: None,
             record: None,
             obstacle: None,
-            report: None,
             is_reported: false,
             flush: None,
         }
@@ -245,12 +242,6 @@ impl WaitQueue {
         Some((first.message.topic.clone(), version))
     }
 
-    /// Tells whether a retained message of QoS 1 or 2 waits on this topic.
-    pub(super) fn retains_reliably(&self, topic: &TopicName) -> bool {
-        let mut messages = self.publishes().map(|one| &one.message);
-        messages.any(|one| one.qos > QoS::AtMostOnce && one.retain && one.topic == *topic)
-    }
-
     /// The total size of the waiting payloads and properties.
     pub(in crate::connection) fn bytes(&self) -> usize {
         let held = |one: &Waiting| one.message.payload.len() + one.message.properties.held_bytes();
@@ -297,10 +288,7 @@ impl WaitQueue {
             if one.begins_order()
                 && let Some(Ok((index, result))) = one.retained.take()
             {
-                let report = one
-                    .report
-                    .take()
-                    .unwrap_or_else(|| report_order(cluster, &one.message));
+                let report = report_order(cluster, &one.message);
                 // If the next connection takes the direct way, this one must do so too.
                 let result = report.map(move |is_in_time| match result {
                     _ if is_in_time => Ok((index, result)),

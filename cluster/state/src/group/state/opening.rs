@@ -33,6 +33,7 @@ impl GroupState {
             session: None,
             opened_by: from.node,
             unsettled_until_ms: 0,
+            awaited_epoch: 0,
             sn: None,
         };
         self.resume_sn(&open, is_foreign, &mut client);
@@ -115,6 +116,10 @@ impl GroupState {
         let elsewhere = old.owner().is_some_and(|owner| owner.node != from.node);
         if elsewhere {
             old.unsettled_until_ms = self.time_ms + FENCED_MS;
+        }
+        if self.hands_over(&old) {
+            client.awaited_epoch = old.epoch;
+            reply.unsettled_at = old.opened_by.0;
         }
         client.unsettled_until_ms = old.unsettled_until_ms;
         reply.overtakes = open.queue.is_some() && old.unsettled_until_ms > self.time_ms;

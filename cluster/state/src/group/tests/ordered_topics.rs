@@ -20,9 +20,14 @@ fn a_report_is_late_once_the_client_has_reached_another_node() {
     let mut rig = Rig::default();
     let epoch = rig.open(A, open(true, 0)).epoch;
     assert!(!comes_too_late(&mut rig, epoch, 4));
-    assert_eq!(rig.open(A, open(true, 0)).ordered_topics, [4]);
+    let second = rig.open(A, open(true, 0));
+    assert_eq!(second.ordered_topics, [4]);
     assert!(!comes_too_late(&mut rig, epoch, 8));
     assert_eq!(rig.open(B, open(true, 0)).ordered_topics, [4, 8]);
+    assert!(comes_too_late(&mut rig, epoch, 16), "nobody waits for it");
+    let epoch = second.epoch;
+    assert!(!comes_too_late(&mut rig, epoch, 16), "the handover has it");
+    rig.now_ms += 250;
     assert!(!comes_too_late(&mut rig, epoch, 8), "that node knows it");
     for _ in 0..2 {
         assert!(comes_too_late(&mut rig, epoch, 12));
@@ -52,4 +57,21 @@ fn the_topic_of_a_will_stays_ordered_when_its_node_dies() {
         rig.open(B, open(true, 0)).ordered_topics,
         [topic_hash(b"will")]
     );
+}
+
+#[test]
+fn only_a_quick_reconnect_waits_for_the_node_with_unsettled_publishes() {
+    for (unsettled, away_ms, node) in [(true, 249, A.node.0), (true, 250, 0), (false, 0, 0)] {
+        let mut rig = Rig::default();
+        let epoch = rig.open(A, open(true, 0)).epoch;
+        let close = Close {
+            client: "c".into(),
+            epoch,
+            unsettled,
+            ..Close::default()
+        };
+        rig.run(A, Command::Close(close));
+        rig.now_ms += away_ms;
+        assert_eq!(rig.open(B, open(true, 0)).unsettled_at, node);
+    }
 }

@@ -156,7 +156,7 @@ impl Process {
                 if self.me() == Some(target(&kick)) {
                     self.kicked(ctx, &kick);
                 }
-                self.respond(ctx, asker, Body::KickResponse(KickResponse {}));
+                self.respond(ctx, asker, Body::KickResponse(KickResponse::default()));
             }
             Body::SessionsRequest(request) => self.serve_read(ctx, asker, request),
             Body::ReadIndexRequest(request) => {

@@ -42,8 +42,8 @@ impl Oracle {
             .first()
             .and_then(|first| self.offers.get(&(client, epoch, *first)));
         if let Some(since) = since.filter(|since| **since <= index) {
-            let what = format!("c{client}, epoch {epoch}, has missed the news of entry {since}");
-            self.fail("news", what);
+            let what = format!("c{client}, epoch {epoch}, has missed the update of entry {since}");
+            self.fail("updates", what);
         }
     }
 }
