@@ -64,16 +64,19 @@ fn large_retained_message_is_replicated_in_bounded_memory_without_blocking_other
             (gauge(node, "flotte_retained_bytes")? >= bytes() as f64).then_some(())
         });
         let grown = memory(node, "VmHWM:").saturating_sub(*before);
-        let stays = memory(node, "VmRSS:").saturating_sub(*before);
+        let stays = || memory(node, "VmRSS:").saturating_sub(*before);
         let times = |grown: usize| grown as f64 / bytes() as f64;
         eprintln!(
             "{} grew by {:.2} times the message, now {:.2}",
             node.name(),
             times(grown),
-            times(stays)
+            times(stays())
         );
         assert!(grown < 3 * bytes(), "{} grew by {grown}", node.name());
-        assert!(stays < bytes() + BESIDE, "{} keeps {stays}", node.name());
+        // The allocator gives freed memory back within ten seconds.
+        until_blocking(LIMIT / 2, "the node keeps only the message", || {
+            (stays() < bytes() + BESIDE).then_some(())
+        });
         assert_eq!(gauge(node, "flotte_retained_coming_messages"), Some(0.0));
     }
     is_retained_everywhere(&cluster, &topic, &payload);
