@@ -8,7 +8,8 @@ use flotte_cluster::handle::{
     AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, Shed, Unsettled, Wanted,
 };
 use flotte_cluster::wire::{
-    ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OutboxKey, SharePick,
+    ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
+    SharePick,
 };
 use flotte_core::drain::rebalance;
 use flotte_core::metrics::{self, Count};
@@ -105,6 +106,11 @@ impl Local for LocalClients {
             }
             done();
         }
+    }
+
+    fn order_topic(&self, order: &OrderTopic) -> bool {
+        let shared = self.shared.get();
+        shared.is_none_or(|shared| shared.router.order_topic(order))
     }
 
     fn publish_outbox(

@@ -34,8 +34,8 @@ pub mod wire {
         AclDecision, AclTest, Addressee, AdminQuery, BranchesAsked, ChangeWill, ClientSession,
         ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply,
         Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients,
-        Open, Origin, OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits, QueueRule,
-        Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy, SnOpen,
-        SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage, TraceContext,
+        Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits,
+        QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy,
+        SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage, TraceContext,
     };
 }

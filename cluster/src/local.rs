@@ -8,7 +8,7 @@ use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::budget::Memory;
 use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_proto::{
-    ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OutboxKey,
+    ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
 };
 use futures::future::BoxFuture;
 
@@ -24,6 +24,8 @@ pub trait Local: Send + Sync + 'static {
     /// Closes the client's local connection (0x8E) if its epoch is at most the kick's epoch, and ends the session if requested.
     /// Calls `done` afterwards, or at once if there is nothing to end.
     fn kick(&self, kick: Kick, done: Box<dyn FnOnce() + Send>);
+    /// Makes the client's connections here order a topic. Returns `false` if a newer one has already published on it directly.
+    fn order_topic(&self, order: &OrderTopic) -> bool;
     /// Publishes an outbox message under its key. Resolves once it is routed, ahead of all later messages from this node, or to
     /// `None` on failure. Checks `wanted` right before routing, because another node may have taken over the message.
     fn publish_outbox(

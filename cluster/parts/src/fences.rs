@@ -56,6 +56,11 @@ impl Fences {
         true
     }
 
+    /// The number of fences, including ended ones.
+    pub fn len(&self) -> usize {
+        self.publishers.len()
+    }
+
     /// Whether there are no fences, not even ended ones.
     pub fn is_empty(&self) -> bool {
         self.publishers.is_empty()

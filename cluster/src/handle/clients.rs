@@ -75,7 +75,7 @@ impl Cluster {
             OpenAttempt::new(group, open, survey.arrived, self.feature_level(), &wanted);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
         incarnation.acks.flush(group);
-        let (index, mut reply, kicked) = loop {
+        let (index, reply, kicked) = loop {
             let (index, reply) = self.propose_open(&incarnation, group, &mut attempt).await?;
             match attempt.handle_reply(&reply, &wanted, Instant::now()) {
                 Order::Propose => {}
@@ -98,7 +98,7 @@ impl Cluster {
         }
         self.release(reserved, index, attempt.open.user.as_deref());
         let open = attempt.open;
-        self.await_previous(&incarnation, &open.client, kicked.clone(), &mut reply)
+        self.await_previous(&incarnation, &open.client, kicked.clone(), &reply)
             .await;
         let durable = match reply.durable {
             true => {
@@ -131,7 +131,7 @@ impl Cluster {
         incarnation: &Incarnation,
         client: &Bytes,
         kicked: Option<Kicked>,
-        reply: &mut OpenReply,
+        reply: &OpenReply,
     ) {
         // The kick of a closed connection only waits.
         let kick_closed = || {
@@ -148,15 +148,13 @@ impl Cluster {
         };
         if let Some(kicked) = kicked.or_else(kick_closed) {
             let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
-            let topics = incarnation.kicks.handovers.ordered_topics(client);
-            reply.ordered_topics.extend(topics);
         }
     }
 
     /// Call this before [`Cluster::close`]. If the client connects again at once, its CONNACK waits for `enqueued`.
     pub fn hand_over(&self, client: Bytes, enqueued: BoxFuture<'static, ()>) {
         if let Some(incarnation) = self.node.incarnation() {
-            incarnation.kicks.handovers.add_publishes(client, enqueued);
+            incarnation.kicks.handovers.add(client, enqueued);
         }
     }
 

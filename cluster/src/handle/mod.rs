@@ -39,8 +39,8 @@ pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OutboxEntry, QueueOwner, QueueWatcher,
-    QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher, topic_hash,
+    Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OrderedTopics, OutboxEntry, QueueOwner,
+    QueueWatcher, QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher, topic_hash,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

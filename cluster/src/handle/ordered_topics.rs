@@ -1,22 +1,27 @@
 //! What the cluster knows of the topics on which a client's publishes are ordered.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::topic_hash;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::Patience;
 use flotte_mqtt::topic::TopicName;
+use flotte_proto::envelope::Body;
 use flotte_proto::session_command::Command;
 use flotte_proto::{OrderTopic, OrderTopicReply};
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, join_all};
 use prost::Message;
 
 use super::Cluster;
 
 /// How often [`Cluster::order_topic`] checks whether its group still answers.
 const SILENCE_CHECK: Duration = Duration::from_millis(100);
+/// How long a message waits for a frozen node. It is less than a CONNECT waits for the handover.
+const ANNOUNCE_WAIT: Duration = Duration::from_millis(250);
+/// How long it waits for the node of its client. The fences of the new connection must last longer.
+const HOME_WAIT: Duration = Duration::from_secs(15);
 
 impl Cluster {
     /// Tells whether the last retained message of a client on a topic was ordered. This knows no device topics.
@@ -24,41 +29,36 @@ impl Cluster {
         self.node.meta.read().was_ordered(topic, client)
     }
 
-    /// Tells whether the client's own session group retains a topic. That group needs no [`Cluster::order_topic`].
-    pub fn retains_in_group_of(&self, topic: &TopicName, client: &[u8]) -> bool {
-        let own = self.node.incarnation().map(|one| one.group_of(client));
-        own == Some(self.retaining_group(topic.as_str()))
-    }
-
-    /// Names a topic to a connection whose Open comes just before [`Cluster::order_topic`].
-    pub fn hand_over_topic(&self, topic: &TopicName, client: Bytes) {
-        if let Some(incarnation) = self.node.incarnation() {
-            let hash = topic_hash(topic.as_str().as_bytes());
-            incarnation.kicks.handovers.add_topics(client, vec![hash]);
-        }
-    }
-
-    /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves to
-    /// `false` if a connection at another node may have missed it. A silent group counts as that, so that it blocks no message.
+    /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves once
+    /// they know, or to `false` if one has already published on the topic directly.
     pub fn order_topic(
         &self,
         topic: &TopicName,
         client: &[u8],
         epoch: u64,
     ) -> BoxFuture<'static, bool> {
-        let is_known = self.feature_level() >= FeatureLevel::ORDERED_MESSAGES;
-        let Some(incarnation) = self.node.incarnation().filter(|_| is_known) else {
-            return Box::pin(async { false });
-        };
-        let group = incarnation.group_of(client);
-        if incarnation.proposers.is_silent(group, BatchStream::Usual) {
-            return Box::pin(async { false });
-        }
-        let command = Command::OrderTopic(OrderTopic {
+        let order = OrderTopic {
             client: client.to_vec().into(),
             topic: topic_hash(topic.as_str().as_bytes()),
             epoch,
-        });
+        };
+        let (stored, cluster) = (self.store_order(order.clone()), self.clone());
+        Box::pin(async move {
+            match stored.await.map(|reply| reply.newer_at) {
+                Some(0) => true,
+                home => cluster.announce_order(&order, home.map(NodeId)).await,
+            }
+        })
+    }
+
+    /// Resolves to `None` if the group is silent, so that it blocks no message.
+    fn store_order(&self, order: OrderTopic) -> BoxFuture<'static, Option<OrderTopicReply>> {
+        let is_known = self.feature_level() >= FeatureLevel::ORDERED_MESSAGES;
+        let Some(incarnation) = self.node.incarnation().filter(|_| is_known) else {
+            return Box::pin(async { None });
+        };
+        let group = incarnation.group_of(&order.client);
+        let command = Command::OrderTopic(order);
         let proposed = (incarnation.proposers).session_with(group, command, Some(Patience::Lazy));
         let silent = async move {
             while !incarnation.proposers.is_silent(group, BatchStream::Usual) {
@@ -69,9 +69,32 @@ impl Cluster {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                reply = reply => reply.is_some_and(|reply| !reply.elsewhere),
-                () = silent => false,
+                reply = reply => reply,
+                () = silent => None,
             }
         })
+    }
+
+    /// Tells all nodes, because the client may have been at any of them since. Only its latest `home` must answer.
+    async fn announce_order(&self, order: &OrderTopic, home: Option<NodeId>) -> bool {
+        let (node, began) = (&self.node, Instant::now());
+        let nodes_up = || Vec::from_iter(node.meta.read().up_members().map(|(one, _)| one.node));
+        let tell = async |id: NodeId| {
+            while began.elapsed() < HOME_WAIT {
+                let request = Body::OrderRequest(order.clone());
+                match node.network.call(id, request, ANNOUNCE_WAIT).await {
+                    Ok(Body::OrderResponse(answer)) => return !answer.overtaken,
+                    _ if Some(id) != home || !nodes_up().contains(&id) => return true,
+                    _ => tokio::time::sleep(SILENCE_CHECK).await,
+                }
+            }
+            false
+        };
+        let mut others = nodes_up();
+        others.retain(|id| *id != node.id);
+        node.local.order_topic(order)
+            && !join_all(others.into_iter().map(tell))
+                .await
+                .contains(&false)
     }
 }

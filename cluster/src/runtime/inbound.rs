@@ -8,9 +8,9 @@ use flotte_cluster_steps::barrier::GATHER_TIMEOUT;
 use flotte_cluster_steps::clients::kicks::target;
 use flotte_proto::envelope::Body;
 use flotte_proto::{
-    AppliedRequest, AppliedResponse, KickRequest, KickResponse, LoadResponse, ProbeRequest,
-    ProbeResponse, ProposeRequest, RaftRequest, ReadIndexRequest, ReadIndexResponse, RenewRequest,
-    RenewResponse, read_index_response, renew_response,
+    AppliedRequest, AppliedResponse, KickRequest, KickResponse, LoadResponse, OrderResponse,
+    ProbeRequest, ProbeResponse, ProposeRequest, RaftRequest, ReadIndexRequest, ReadIndexResponse,
+    RenewRequest, RenewResponse, read_index_response, renew_response,
 };
 use futures::future::BoxFuture;
 use tracing::warn;
@@ -126,6 +126,10 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
             let answer = Body::AliveResponse(super::devices::ends::answer(&node, request));
             Box::pin(async { answer })
         }
+        Body::OrderRequest(order) => Box::pin(async move {
+            let overtaken = !node.local.order_topic(&order);
+            Body::OrderResponse(OrderResponse { overtaken })
+        }),
         Body::LoadRequest(request) => Box::pin(async move {
             let load = node.local.load(request.shed.map(Shed::from));
             Body::LoadResponse(LoadResponse {
@@ -218,14 +222,12 @@ async fn kick(node: Arc<Node>, request: KickRequest) -> Body {
     let Some(kick) = request.kick else {
         return error("a kick without its order");
     };
-    let mut ordered_topics = Vec::new();
     if let Some(incarnation) = node.incarnation()
         && incarnation.me == target(&kick)
     {
         incarnation.kicks.execute(&kick).await;
-        ordered_topics = incarnation.kicks.handovers.ordered_topics(&kick.client);
     }
-    Body::KickResponse(KickResponse { ordered_topics })
+    Body::KickResponse(KickResponse {})
 }
 
 async fn read_index(node: Arc<Node>, request: ReadIndexRequest) -> Body {

@@ -260,21 +260,7 @@ impl Runtime {
         };
         let meta_proposer = proposer(GroupId::META, BatchStream::Usual);
         proposers.insert(GroupId::META, BatchStream::Usual, meta_proposer);
-        let up = Up {
-            name: self.node.config.node_name.clone(),
-            advertise: self.node.identity.hello().advertise,
-            draining: self.node.is_draining(),
-            endpoints: self.node.config.endpoints.clone(),
-            feature_level: self.node.config.feature_level.number(),
-            process: self.node.identity.process(),
-            down_after_ms: self.node.config.down_after_ms(),
-            seen_index: self.node.meta_group.last_log_at_start(),
-            zone: node.config.zone.clone().unwrap_or_default(),
-            keeps_zone: node.config.zone.is_none(),
-            clients_budget: Some(node.config.storage.budget()),
-            retained_budget: node.retained_budget.load(Ordering::Relaxed),
-        };
-        let (up_index, _) = proposers.meta(meta_command::Command::Up(up)).await?;
+        let (up_index, _) = proposers.meta(meta_command::Command::Up(self.up())).await?;
         node.meta_applied(up_index).await;
         let session_groups = node.meta.read().settings().session_groups;
         let groups: Vec<GroupId> = (1..=session_groups).map(GroupId).collect();
@@ -315,6 +301,24 @@ impl Runtime {
             readiness: Mutex::new(Readiness::new(node.id, session_groups)),
             tasks,
         })
+    }
+
+    fn up(&self) -> Up {
+        let node = &self.node;
+        Up {
+            name: node.config.node_name.clone(),
+            advertise: node.identity.hello().advertise,
+            draining: node.is_draining(),
+            endpoints: node.config.endpoints.clone(),
+            feature_level: node.config.feature_level.number(),
+            process: node.identity.process(),
+            down_after_ms: node.config.down_after_ms(),
+            seen_index: node.meta_group.last_log_at_start(),
+            zone: node.config.zone.clone().unwrap_or_default(),
+            keeps_zone: node.config.zone.is_none(),
+            clients_budget: Some(node.config.storage.budget()),
+            retained_budget: node.retained_budget.load(Ordering::Relaxed),
+        }
     }
 
     /// Serves until this incarnation ends, then stops everything that belonged to it.

@@ -35,6 +35,9 @@ impl Local for Nobody {
     fn kick(&self, _: Kick, done: Box<dyn FnOnce() + Send>) {
         done();
     }
+    fn order_topic(&self, _: &flotte_proto::OrderTopic) -> bool {
+        true
+    }
     fn publish_outbox(
         &self,
         _: OutboxEntry,

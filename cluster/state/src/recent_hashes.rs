@@ -37,6 +37,17 @@ impl<const MAX: usize> RecentHashes<MAX> {
         self.by_age.push_back(hash);
     }
 
+    pub fn remove_range(&mut self, range: RangeInclusive<u64>) -> Vec<u64> {
+        let removed = Vec::from_iter(self.range(range.clone()));
+        for hash in &removed {
+            self.sorted.remove(hash);
+        }
+        if !removed.is_empty() {
+            self.by_age.retain(|hash| !range.contains(hash));
+        }
+        removed
+    }
+
     pub fn record(&self) -> Option<HashesRecord> {
         let entries = Vec::from(self.by_age.clone());
         (!entries.is_empty()).then_some(HashesRecord { entries })

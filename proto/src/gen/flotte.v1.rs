@@ -2415,9 +2415,9 @@ pub struct OrderTopic {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderTopicReply {
-    /// The client has connected to another node meanwhile. That connection does not know of the topic.
-    #[prost(bool, tag = "1")]
-    pub elsewhere: bool,
+    /// The node of the client's newer connection, which may not know of the topic; 0 = none.
+    #[prost(uint64, tag = "2")]
+    pub newer_at: u64,
 }
 /// Reports the outcomes of messages that were sent or will never be sent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2883,9 +2883,9 @@ pub struct ClientRecord {
     /// From feature level 9 on.
     #[prost(message, optional, tag = "12")]
     pub sn: ::core::option::Option<SnRecord>,
-    /// Since level 10: the previous connection, if this one has waited for its handover; 0 = none.
-    #[prost(uint64, tag = "13")]
-    pub awaited_epoch: u64,
+    /// Since level 10: the hashes of the client's latest ordered topics.
+    #[prost(fixed32, repeated, tag = "14")]
+    pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
 }
 /// What the durable session of an MQTT-SN client keeps beyond that of MQTT.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3597,7 +3597,7 @@ pub struct Envelope {
     pub may_wait: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54"
+        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54, 55, 56"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -3668,7 +3668,18 @@ pub mod envelope {
         AliveRequest(super::AliveRequest),
         #[prost(message, tag = "54")]
         AliveResponse(super::AliveResponse),
+        /// Announces the topic to the client's connections at the callee. From feature level 10 on.
+        #[prost(message, tag = "55")]
+        OrderRequest(super::OrderTopic),
+        #[prost(message, tag = "56")]
+        OrderResponse(super::OrderResponse),
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderResponse {
+    /// A newer connection has already published on the topic, without the order.
+    #[prost(bool, tag = "1")]
+    pub overtaken: bool,
 }
 /// Asks how long ago the callee last knew an incarnation to be alive. From feature level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3820,12 +3831,8 @@ pub struct KickRequest {
     #[prost(message, optional, tag = "1")]
     pub kick: ::core::option::Option<Kick>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KickResponse {
-    /// The hashes of the connection's ordered topics. The next connection's `Open` may have come before their `OrderTopic`.
-    #[prost(fixed32, repeated, tag = "1")]
-    pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
-}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KickResponse {}
 /// Asks for the node's client count. With `shed`, the node redirects the clients above `keep` to the nodes in `to`, rate-limited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {

@@ -9,3 +9,4 @@ mod minority;
 pub mod partitions;
 mod restarts;
 mod stale_publishes;
+mod stalled_order;

@@ -344,14 +344,8 @@ fn a_gateway_may_change_the_qos_on_many_topics_at_once() {
         let mut reader = reader(cluster, &format!("{id}/#"), 60, 1).await;
         let mut gateway = reconnect(cluster.mqtt(1), Version::V5, connect(&id)).await;
         for number in 0..100 {
-            gateway
-                .publish(
-                    publish(format!("{id}/{number}"))
-                        .qos1(1)
-                        .retain()
-                        .payload("a"),
-                )
-                .await;
+            let state = publish(format!("{id}/{number}")).retain();
+            gateway.publish(state.qos1(1).payload("a")).await;
         }
         for number in 0..100 {
             gateway

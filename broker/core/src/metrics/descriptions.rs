@@ -45,7 +45,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_sn_topic_ids_unstored_total", "Topic ids that a durable MQTT-SN session could not keep for later connections"),
     ("flotte_tls_handshakes_failed_total", "TLS and DTLS handshakes that ended with an error"),
     ("flotte_packets_too_large_total", "Packets above mqtt.max_packet_size; each closes its connection"),
-    ("flotte_publishes_abandoned_total", "Publishes queued behind a retained publish and dropped after their client left"),
+    ("flotte_publishes_abandoned_total", "Unacknowledged publishes dropped after their client left or connected again"),
     ("flotte_packets_total", "Packets from and to clients, by direction and type"),
     ("flotte_publishes_held_total", "Publishes after which reading from the client was paused, by reason"),
     ("flotte_retained_refused_total", "Messages that were not retained, by reason"),

@@ -138,6 +138,9 @@ impl Router {
             let done = move |reply: EnqueueReply| {
                 drop(routing);
                 Count::UNMATCHED.add((is_in_doubt && reply.unmatched).into());
+                if reply.overtaken {
+                    super::count_abandoned(1);
+                }
                 span.end(Outcome::of_enqueue(&reply));
                 if let Some(completion) = completion {
                     completion.handle_enqueued(&reply);

@@ -5,9 +5,8 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use flotte_cluster::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster::meta::{ShareMembers, ShareTarget, TopicOwner};
-use flotte_mqtt::session::Message;
+use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
-use flotte_mqtt::{ClientId, QoS};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -40,7 +39,7 @@ pub struct Matched {
     /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
     /// Caches [`Router::follows_ordered`].
-    follows_ordered: OnceLock<bool>,
+    pub(super) follows_ordered: OnceLock<bool>,
     /// Set for a device topic. The group of the owner is among `groups`, and the owner's durable session is not in `targets`.
     pub owner: Option<TopicOwner>,
 }
@@ -206,18 +205,6 @@ impl Router {
         }
     }
 
-    /// Tells whether a plain QoS 0 message must be ordered, because it could pass one from an earlier connection of its client (P9).
-    #[inline]
-    pub fn follows_ordered(&self, message: &Message, matched: &Matched) -> bool {
-        let ask = || {
-            self.cluster
-                .was_ordered(&message.topic, message.publisher.as_bytes())
-        };
-        message.route_qos() == QoS::AtMostOnce
-            && !message.retain
-            && *matched.follows_ordered.get_or_init(ask)
-    }
-
     fn matched_share(&self, target: ShareTarget, publisher: &ClientId) -> MatchedShare {
         let filter = SubscriptionFilter {
             share: Some(target.group),
@@ -269,7 +256,7 @@ mod tests {
     fn matched(targets: usize) -> Arc<Matched> {
         let target = Target {
             session: session("c"),
-            qos: QoS::AtMostOnce,
+            qos: flotte_mqtt::QoS::AtMostOnce,
             retain_as_published: false,
             ids: SmallVec::new(),
         };

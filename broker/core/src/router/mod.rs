@@ -9,6 +9,7 @@ mod durable_replay;
 mod enqueue;
 mod feed;
 mod matched;
+mod order;
 mod outgoing;
 mod pending_routes;
 mod publish;
@@ -23,6 +24,7 @@ use announce::Announcements;
 pub use completion::{AckTarget, Completion};
 pub use enqueue::DiskVerdict;
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
+pub(crate) use order::count_abandoned;
 pub(crate) use outgoing::encode_properties;
 pub use outgoing::{Outgoing, properties_from, qos_from, topic_from};
 pub use pending_routes::PendingRoutes;
@@ -45,7 +47,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use flotte_auth::acl::Acl;
 use flotte_cluster::fences::Fences;
-use flotte_cluster::handle::{Cluster, Refused, Repeats};
+use flotte_cluster::handle::{Cluster, OrderedTopics, Refused, Repeats};
 use flotte_cluster::meta::BranchEpochs;
 use flotte_cluster::wire::{OutboxKeys, QueueLimits};
 use flotte_config::shared::Strategy;
@@ -103,6 +105,8 @@ pub struct Router {
     /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
+    /// See [`Router::order_topic`]. Unset until the first call.
+    announced_topics: OnceLock<RwLock<OrderedTopics>>,
     /// Like `keys`, for members of shared subscriptions.
     shared_keys: Mutex<SharedKeys>,
     /// Begins the spans of sampled messages.
@@ -151,6 +155,7 @@ impl Router {
             repeats: Repeats::default(),
             fences: Mutex::default(),
             has_fences: AtomicBool::new(false),
+            announced_topics: OnceLock::new(),
             shared_keys: Mutex::default(),
             tracer: Tracer::default(),
             leaving: AtomicBool::new(false),

@@ -2,13 +2,12 @@
 
 use std::cell::LazyCell;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use flotte_cluster::handle::ForwardWaiter;
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::link::{Pushed, SizeClass};
-use flotte_cluster::wire::{Forward, Origin};
+use flotte_cluster::wire::Forward;
 use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
 use flotte_mqtt::{QoS, Version, codec};
@@ -178,22 +177,6 @@ impl Router {
         if keys.as_mut().is_none_or(|(keys, key)| keys.insert(key)) {
             self.deliver_here(message, targets);
         }
-    }
-
-    /// Tells whether this node has seen a message from a newer connection of the same publisher. Ask it before each
-    /// delivery: such a message is dropped, and must not be acknowledged.
-    pub fn is_overtaken(&self, message: &Outgoing) -> bool {
-        let Some(Origin { epoch, overtakes }) = message.origin else {
-            return false;
-        };
-        // Fast path: nearly always, no publisher is fenced.
-        if !overtakes && !self.has_fences.load(Ordering::Relaxed) {
-            return false;
-        }
-        let mut fences = self.fences.lock();
-        let is_admitted = fences.admit(message.publisher.as_bytes(), epoch, overtakes, now_ms());
-        self.has_fences.store(!fences.is_empty(), Ordering::Relaxed);
-        !is_admitted
     }
 
     /// Puts a message into the queues of sessions here.

@@ -77,11 +77,7 @@ impl Kicker {
                     kick: Some(kick.clone()),
                 });
                 match self.network.call(to, request, CALL_TIMEOUT).await {
-                    Ok(Body::KickResponse(answer)) => {
-                        let client = kick.client.clone();
-                        self.handovers.add_topics(client, answer.ordered_topics);
-                        self.step(|core| core.handle_done(&kick));
-                    }
+                    Ok(Body::KickResponse(_)) => self.step(|core| core.handle_done(&kick)),
                     _ => self.step(|core| core.handle_unanswered(kick)),
                 }
             }

@@ -1,7 +1,6 @@
 //! The topics on which the clients of a group publish ordered QoS 0. Such a message can wait in a queue for longer than its
 //! connection lasts. The next connection must take the same way, or it would overtake the message (P9).
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{OrderTopic, OrderTopicReply};
 use twox_hash::XxHash3_64;
@@ -11,7 +10,9 @@ use super::state::GroupState;
 use crate::fences::FENCED_MS;
 use crate::recent_hashes::RecentHashes;
 
-/// The oldest entry is forgotten first. The next connection that needs it brings it back.
+/// A client's record holds this many topics, whatever other clients do.
+const PER_CLIENT_MAX: usize = 32;
+/// Further topics, and those of clients without a record, share this many entries. The oldest is forgotten first.
 const ENTRIES_MAX: usize = 16_384;
 
 /// Half the time that a CONNECT waits for the previous connection.
@@ -19,35 +20,66 @@ const HANDOVER_MS: u64 = 250;
 
 /// Each entry has the hash of a client in its upper half, and that of a topic in its lower half.
 #[derive(Debug, Default)]
-pub(super) struct OrderedTopics(pub RecentHashes<ENTRIES_MAX>);
+pub struct OrderedTopics(pub(super) RecentHashes<ENTRIES_MAX>);
 
 impl OrderedTopics {
-    pub fn insert(&mut self, client: &[u8], topic: u32) {
-        self.0.insert(entry(client, topic));
+    pub fn contains(&self, client: &[u8], topic: u32) -> bool {
+        self.0.contains(entry(client, topic))
     }
 
-    pub fn of(&self, client: &[u8]) -> Vec<u32> {
-        let first = entry(client, 0);
-        let entries = self.0.range(first..=first | u64::from(u32::MAX));
-        entries.map(|entry| entry as u32).collect()
+    pub fn extend(&mut self, client: &[u8], topics: &[u32]) {
+        for topic in topics {
+            self.0.insert(entry(client, *topic));
+        }
+    }
+
+    fn take(&mut self, client: &[u8]) -> Vec<u32> {
+        let entries = self
+            .0
+            .remove_range(entry(client, 0)..=entry(client, u32::MAX));
+        entries.into_iter().map(|entry| entry as u32).collect()
+    }
+
+    /// Adds topics to a client's record, and takes the oldest if they do not fit.
+    fn add_to_record(&mut self, id: &[u8], client: &mut Client, topics: &[u32]) {
+        let mut all = client.ordered_topics.to_vec();
+        all.retain(|topic| !topics.contains(topic));
+        all.extend(topics);
+        let (oldest, latest) = all.split_at(all.len().saturating_sub(PER_CLIENT_MAX));
+        self.extend(id, oldest);
+        client.ordered_topics = latest.into();
     }
 }
 
 impl GroupState {
-    /// Records an ordered topic, unless a newer connection at another node already publishes without it.
-    pub(super) fn order_topic(&mut self, from: NodeId, order: &OrderTopic) -> OrderTopicReply {
-        let will_hear = |one: &Client| {
-            one.awaited_epoch == order.epoch && one.is_connected() && self.hands_over(one)
-        };
-        let misses =
-            |one: &Client| one.epoch > order.epoch && one.opened_by != from && !will_hear(one);
-        let key = entry(&order.client, order.topic);
-        let elsewhere = self.clients.get(&order.client).is_some_and(misses)
-            && !self.ordered_topics.0.contains(key);
-        if !elsewhere {
-            self.ordered_topics.insert(&order.client, order.topic);
+    pub(super) fn order_topic(&mut self, order: &OrderTopic) -> OrderTopicReply {
+        self.add_ordered_topic(&order.client, order.topic);
+        let client = self.clients.get(&order.client);
+        let newer = client.filter(|client| client.epoch > order.epoch);
+        OrderTopicReply {
+            newer_at: newer.map_or(0, |client| client.opened_by.0),
         }
-        OrderTopicReply { elsewhere }
+    }
+
+    pub(super) fn add_ordered_topic(&mut self, id: &[u8], topic: u32) {
+        let Some(mut client) = self.clients.remove(id) else {
+            return self.ordered_topics.extend(id, &[topic]);
+        };
+        self.ordered_topics.add_to_record(id, &mut client, &[topic]);
+        self.clients.insert(id, client);
+    }
+
+    /// Gives the topics of a client to its new record, and returns them all.
+    pub(super) fn inherit_ordered_topics(&mut self, id: &[u8], new: &mut Client) -> Vec<u32> {
+        let mut topics = self.ordered_topics.take(id);
+        if let Some(old) = self.clients.get(id) {
+            topics.extend(&old.ordered_topics);
+            let will = self.ordered_will_topic(old);
+            let is_new = will.is_some_and(|will| !topics.contains(&will));
+            topics.extend(will.filter(|_| is_new && will != self.ordered_will_topic(new)));
+        }
+        self.ordered_topics.add_to_record(id, new, &topics);
+        topics
     }
 
     /// Tells whether a connection has just ended with publishes in flight. The next one then waits for the node of that connection.
@@ -57,18 +89,16 @@ impl GroupState {
     }
 
     /// No message waits for the `OrderTopic` of a will's topic. So an Open can overtake that command, or it can die with its node.
-    pub(super) fn keep_will_topic_ordered(&mut self, client: &[u8], topic: Option<u32>) {
-        if let Some(topic) = topic
-            && self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
-        {
-            self.ordered_topics.insert(client, topic);
-        }
+    pub(super) fn keep_will_topic_ordered(&mut self, id: &[u8], client: &mut Client) {
+        let topic = self.ordered_will_topic(client);
+        self.ordered_topics
+            .add_to_record(id, client, topic.as_slice());
     }
-}
 
-pub(super) fn ordered_will_topic(client: &Client) -> Option<u32> {
-    let will = client.will.as_ref().filter(|will| will.qos > 0)?;
-    Some(topic_hash(&will.topic))
+    fn ordered_will_topic(&self, client: &Client) -> Option<u32> {
+        let will = client.will.as_ref().filter(|will| will.qos > 0)?;
+        (self.sessions.level >= FeatureLevel::ORDERED_MESSAGES).then(|| topic_hash(&will.topic))
+    }
 }
 
 /// The same on all machines. Its two lowest bits are 0. Another topic with the same hash only takes the slower way.

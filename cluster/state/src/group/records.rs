@@ -211,7 +211,7 @@ impl GroupState {
             session: None,
             opened_by: NodeId(c.opened_by),
             unsettled_until_ms: c.unsettled_until_ms,
-            awaited_epoch: c.awaited_epoch,
+            ordered_topics: c.ordered_topics.into(),
             sn: c.sn.map(|record| Arc::new(record.into())),
         };
         self.arm(&c.client, &client);
@@ -232,7 +232,7 @@ pub(super) fn client_record(id: &[u8], c: &Client) -> ClientRecord {
         user: c.user.as_deref().map(Into::into),
         opened_by: c.opened_by.0,
         unsettled_until_ms: c.unsettled_until_ms,
-        awaited_epoch: c.awaited_epoch,
+        ordered_topics: c.ordered_topics.to_vec(),
         sn: c.sn.as_deref().map(SnState::record),
     }
 }

@@ -284,7 +284,10 @@ impl Connection {
                     }
                 }
                 // The publish is not acknowledged, so the client resends it, perhaps to another node.
-                Verdict::Failed(refused) => return Err(refused.into()),
+                Verdict::Failed(refused) => {
+                    crate::router::count_abandoned(1);
+                    return Err(refused.into());
+                }
             }
         }
         if self.unacked_since.is_set() && self.session.inbound().lock().is_settled() {

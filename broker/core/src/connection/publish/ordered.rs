@@ -5,15 +5,13 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
-use flotte_cluster::handle::{Cluster, topic_hash};
+use flotte_cluster::handle::topic_hash;
 use flotte_cluster::wire::OutboxMessage;
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::TopicName;
-use futures::future::BoxFuture;
 
 use super::wait_queue::Waiting;
 use crate::connection::Connection;
-use crate::router::Outgoing;
 use crate::state::Shared;
 
 /// Beyond this many topics, all publishes of a connection are ordered.
@@ -89,15 +87,4 @@ impl Connection {
             rare.ordered_topics.get_or_insert_default().0.insert(hash);
         }
     }
-}
-
-/// Lets the later connections of a publisher know that a retained message makes its topic ordered. Resolves to whether they will.
-pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> BoxFuture<'static, bool> {
-    let (topic, client) = (&message.topic, message.publisher.as_bytes());
-    cluster.hand_over_topic(topic, client.clone());
-    if cluster.retains_in_group_of(topic, client) {
-        return Box::pin(async { true });
-    }
-    let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-    cluster.order_topic(topic, client, epoch)
 }

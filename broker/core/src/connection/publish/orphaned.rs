@@ -10,12 +10,12 @@ use flotte_cluster::fences::FENCED_MS;
 use flotte_mqtt::Version;
 use flotte_otlp::{Outcome, Span};
 use futures::future::{BoxFuture, FutureExt, Shared};
-use metrics::counter;
 use tokio::time::timeout;
 
 use super::unflushed::Unflushed;
 use super::wait_queue::{Verdict, WaitQueue};
 use crate::connection::Worker;
+use crate::router::count_abandoned;
 use crate::session::flush_dirty;
 
 /// Limits per worker for disconnected clients with waiting publishes: their number and their total bytes. A single client may
@@ -70,7 +70,7 @@ impl Worker {
         }
         let bytes = queue.bytes();
         if !self.orphans.get().has_capacity(bytes) {
-            counter!("flotte_publishes_abandoned_total").increment(queue.len() as u64);
+            count_abandoned(queue.len());
             return None;
         }
         self.orphans.update(|orphans| orphans.with(bytes));
@@ -88,7 +88,7 @@ impl Worker {
                 }
                 // The end of an incarnation drops its proposals. These publishes would overtake the dropped ones.
                 if me.is_none() || worker.shared.cluster().me() != me {
-                    counter!("flotte_publishes_abandoned_total").increment(queue.len() as u64);
+                    count_abandoned(queue.len());
                     break;
                 }
                 worker.route_first(&mut queue, version, &mut groups);
@@ -123,7 +123,7 @@ impl Worker {
                 if is_new && cluster.me() == me {
                     worker.route_first(&mut late, version, &mut Unflushed::default());
                 } else if late.pop_routable().is_some() {
-                    counter!("flotte_publishes_abandoned_total").increment(1);
+                    count_abandoned(1);
                 }
             }
         });
@@ -157,7 +157,7 @@ impl Worker {
             }
             Verdict::Skip | Verdict::RefusedAgain => {}
             Verdict::Refused | Verdict::Failed(_) => {
-                counter!("flotte_publishes_abandoned_total").increment(1);
+                count_abandoned(1);
             }
         }
     }

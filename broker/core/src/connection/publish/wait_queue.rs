@@ -16,7 +16,6 @@ use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::oneshot;
 
 use super::durable_qos2::{Qos2Commit, Qos2Committed};
-use super::ordered::report_order;
 use crate::router::{Outgoing, RetainRefusal, refusal_of_retain};
 
 /// Reading pauses at this many waiting publishes.
@@ -273,7 +272,7 @@ impl WaitQueue {
         self.0.get_or_insert_default().publishes.push_front(waiting);
     }
 
-    /// Puts a publish back at the front, where it waits for [`report_order`]. The reports of later publishes share that commit.
+    /// Puts a publish back at the front, where it waits for [`Cluster::order_topic`]. Later publishes share that commit.
     #[cold]
     pub(super) fn report_order(&mut self, first: Waiting, cluster: &Cluster) {
         let queue = self.0.get_or_insert_default();
@@ -288,12 +287,14 @@ impl WaitQueue {
             if one.begins_order()
                 && let Some(Ok((index, result))) = one.retained.take()
             {
-                let report = report_order(cluster, &one.message);
-                // If the next connection takes the direct way, this one must do so too.
-                let result = report.map(move |is_in_time| match result {
-                    _ if is_in_time => Ok((index, result)),
-                    RetainResult::OrderedUnmatched => Ok((index, RetainResult::Unmatched)),
-                    _ => Ok((index, RetainResult::Stored)),
+                let (topic, client) = (&one.message.topic, one.message.publisher.as_bytes());
+                let epoch = one.message.origin.map_or(u64::MAX, |origin| origin.epoch);
+                // Only the first publish is polled, and the reports must not wait for each other.
+                let report = tokio::spawn(cluster.order_topic(topic, client, epoch));
+                let result = report.map(move |is_in_time| match is_in_time {
+                    Ok(true) => Ok((index, result)),
+                    Ok(false) => Err(Refused::Overtaken),
+                    Err(_) => Err(Refused::NotServing),
                 });
                 one.retain = Some(result.boxed());
                 one.is_reported = true;
@@ -368,6 +369,17 @@ impl WaitQueue {
     pub(super) fn pop_routable(&mut self) -> Option<Waiting> {
         let queue = self.0.as_mut()?;
         let first = queue.publishes.pop_front_if(|first| !first.waits());
+        if let Some(first) = &first
+            && first.is_reported
+            && matches!(first.retained, Some(Err(Refused::Overtaken)))
+        {
+            // The plain messages behind it have no report of their own, and are just as late.
+            for one in &mut queue.publishes {
+                if one.message.topic == first.message.topic && one.message.qos == QoS::AtMostOnce {
+                    one.retained = Some(Err(Refused::Overtaken));
+                }
+            }
+        }
         self.drop_if_idle();
         first
     }

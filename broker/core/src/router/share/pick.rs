@@ -233,7 +233,7 @@ impl Router {
             span.end(Outcome::of_enqueue(&reply));
             if reply.overtaken {
                 // The publisher has a newer connection, so the old connection gets no acknowledgement.
-                return;
+                return crate::router::count_abandoned(1);
             }
             let has_others = |_: &_| pick.router.has_connected_member(&pick.share.filter);
             let Some(mark) = reply.unattended.filter(has_others) else {

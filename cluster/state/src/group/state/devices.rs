@@ -5,8 +5,8 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{
-    DeviceRetain, DeviceSubscribe, OrderTopic, Origin, Replayed, Retain, RetainReply,
-    RetainedMessage, RetainedRecord, RetainedUsage, SubscribeReply,
+    DeviceRetain, DeviceSubscribe, Origin, Replayed, Retain, RetainReply, RetainedMessage,
+    RetainedRecord, RetainedUsage, SubscribeReply,
 };
 
 use super::{Effects, GroupState};
@@ -86,13 +86,10 @@ impl GroupState {
                 .mixed_topics
                 .handle_retain(&message, self.retained.tree().get(&topic));
         message.ordered = is_mixed;
-        // The device may connect again before its node has read the reply.
-        let order = is_mixed.then(|| OrderTopic {
-            client: message.publisher.clone(),
-            topic: topic_hash(&message.topic),
-            epoch: retain.origin.map_or(u64::MAX, |origin| origin.epoch),
-        });
-        let is_mixed = order.is_some_and(|order| !self.order_topic(from, &order).elsewhere);
+        // A will gets no `OrderTopic`.
+        if is_mixed && retain.outbox_key.is_some() {
+            self.add_ordered_topic(&message.publisher, topic_hash(&message.topic));
+        }
         let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.
         if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert_at(&key, index)) {

@@ -39,7 +39,7 @@ use timers::{end_due, next_due};
 use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::ended_shares::EndedShares;
-use super::ordered_topics::{OrderedTopics, ordered_will_topic};
+use super::ordered_topics::OrderedTopics;
 use super::outbox::{Held, Outbox};
 use super::pending_kicks::{Ended, PendingKicks};
 use super::queue_rules::QueueRules;
@@ -239,7 +239,7 @@ impl GroupState {
             Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
             Command::AskKey(ask) => return encoded(&self.ask_key(&ask)),
             Command::SetLane(order) => return encoded(&self.set_lane(&order, effects)),
-            Command::OrderTopic(order) => return encoded(&self.order_topic(from.node, &order)),
+            Command::OrderTopic(order) => return encoded(&self.order_topic(&order)),
             Command::Moved(moved) => self.moved(&moved, effects),
             Command::Restore(restore) => {
                 self.followed = None;
@@ -291,7 +291,7 @@ impl GroupState {
         };
         client.home = None;
         if client.is_connected() {
-            self.keep_will_topic_ordered(id, ordered_will_topic(&client));
+            self.keep_will_topic_ordered(id, &mut client);
             client.hold_will(offline.ended_index, offline.ended_ms);
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);
@@ -329,6 +329,8 @@ impl GroupState {
         if client.home.is_some() || client.will.is_some() || client.session.is_some() || is_trace {
             self.arm(&id, &client);
             self.clients.insert(&id, client);
+        } else {
+            self.ordered_topics.extend(&id, &client.ordered_topics);
         }
     }
 
@@ -345,6 +347,7 @@ impl GroupState {
         let Some(mut client) = self.remove(id) else {
             return false;
         };
+        self.ordered_topics.extend(id, &client.ordered_topics);
         // Hold the will, because the owner may be about to report a DISCONNECT.
         let owner = client.owner();
         let held = owner.map(|_| Held::unheard(client.epoch, self.time_ms));

@@ -6,7 +6,6 @@ use flotte_proto::{Limits, Open, OpenReply, StorageLimit};
 use super::{Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
 use crate::group::clients::{Client, usage_of};
-use crate::group::ordered_topics::ordered_will_topic;
 use crate::group::sessions::SessionNo;
 use crate::group::users::Usage;
 
@@ -33,7 +32,7 @@ impl GroupState {
             session: None,
             opened_by: from.node,
             unsettled_until_ms: 0,
-            awaited_epoch: 0,
+            ordered_topics: Box::default(),
             sn: None,
         };
         self.resume_sn(&open, is_foreign, &mut client);
@@ -48,13 +47,9 @@ impl GroupState {
         open.clean |= is_foreign;
         self.last_epoch += 1;
         effects.openers.insert(from);
-        let topic = self.clients.get(&open.client).and_then(ordered_will_topic);
-        if topic != ordered_will_topic(&client) {
-            self.keep_will_topic_ordered(&open.client, topic);
-        }
         let mut reply = OpenReply {
             epoch: self.last_epoch,
-            ordered_topics: self.ordered_topics.of(&open.client),
+            ordered_topics: self.inherit_ordered_topics(&open.client, &mut client),
             ..OpenReply::default()
         };
         if let Some(mut old) = self.remove(&open.client) {
@@ -118,7 +113,6 @@ impl GroupState {
             old.unsettled_until_ms = self.time_ms + FENCED_MS;
         }
         if self.hands_over(&old) {
-            client.awaited_epoch = old.epoch;
             reply.unsettled_at = old.opened_by.0;
         }
         client.unsettled_until_ms = old.unsettled_until_ms;
