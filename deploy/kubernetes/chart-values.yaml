@@ -1,4 +1,4 @@
-# With these values the chart in deploy/helm renders the same objects as base/. tests/deploy/check compares the two.
+# With these values the chart in deploy/helm renders the same objects as base/. tests/deploy/chart compares the two.
 # You must add `--set replicas=N`; base/ has 3. A default could shrink a running set, whose nodes would stay members.
 replicas: null
 growsTo: 8

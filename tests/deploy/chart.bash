@@ -1,4 +1,4 @@
-# The checks of the Helm chart, for `check`. Sourced after lib.bash, never run.
+# The checks of the Helm chart, for `chart` and `check`. Sourced after lib.bash, never run.
 # shellcheck shell=bash
 
 # helm_of VERSION: prints the path of a Helm with the same major version, or fails. Debian has no Helm, and its makers publish
@@ -16,22 +16,38 @@ helm_of() {
     echo "$prefix/bin/helm"
 }
 
-# check_chart PYTHON
-check_chart() {
-    local version helm helms="" isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
+# Sets `python` to the command that runs the checks of the chart. A missing tool counts as a skip.
+chart_tools() {
+    local version helm helms="" log
+    if ! log="$(python_tools 2>&1)"; then
+        skip "the chart: no tools from PyPI (${log##*$'\n'})"
+        return 1
+    fi
     for version in 3.19.0 4.2.0; do
         if helm="$(helm_of "$version")"; then
             helms+="${helms:+:}$helm"
         else
-            skip "deploy/check: no Helm ${version%%.*} and no micromamba, so the chart is not checked with it"
+            skip "the chart: no Helm ${version%%.*} and no micromamba"
         fi
     done
-    [[ -n "$helms" ]] || return 0
-    local python=(env "HELMS=$helms" PYTHONDONTWRITEBYTECODE=1 "$1") rendered=(Chart) running=(Short)
+    python=(env "HELMS=$helms" PYTHONDONTWRITEBYTECODE=1 "$tools/venv/bin/python")
+    [[ -n "$helms" ]]
+}
+
+# This only computes, so it takes the processor time that other stages leave.
+render_chart() {
+    local rendered=(Chart) idle=(chrt --idle 0)
+    chart_tools || return 0
+    "${idle[@]}" true || idle=(nice -n 19)
     ! command -v kubectl >/dev/null || rendered+=(Kustomize)
+    STEP_SECONDS=1400 step "chart: schemas, refusals, and the kustomize base" \
+        "${idle[@]}" "${python[@]}" tests/deploy/kubernetes/rendered.py "${rendered[@]}" || true
+}
+
+run_chart() {
+    local running=(Short) isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
+    chart_tools || return 0
     ((!${FLOTTE_LONG:-0})) || running+=(Long)
-    STEP_SECONDS=300 step "chart: schemas, refusals, and the kustomize base" \
-        "${python[@]}" tests/deploy/kubernetes/rendered.py "${rendered[@]}" || true
     if ((EUID == 0)) && need ip >/dev/null 2>&1 && "${isolated[@]}" true 2>/dev/null; then
         STEP_SECONDS=$((300 + ${FLOTTE_LONG:-0} * 900)) step "chart: install, rolling restart and scaling under load" \
             "${isolated[@]}" "${python[@]}" tests/deploy/kubernetes/running.py "${running[@]}" || true

@@ -17,7 +17,7 @@ link_static() {
         externs+=(--extern "$name=$library")
     done < <(cargo tree --locked --package flotte --depth 1 --edges normal --prefix none --format '{lib}')
     rustc --edition 2024 --crate-name flotte "$root/broker/src/main.rs" -o "$static" -L "dependency=$target/debug/deps" \
-        "${externs[@]}" -C target-feature=+crt-static -C strip=debuginfo
+        "${externs[@]}" -C target-feature=+crt-static -C strip=symbols
 }
 
 # enter SCRIPT NAME: does the slow setup and the downloads, then runs SCRIPT again in new namespaces. The network namespace

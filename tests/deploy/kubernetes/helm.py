@@ -23,7 +23,7 @@ class Failed(Exception):
 
 
 def run(*command, **options):
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, **options)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False, **options)
     if done.returncode:
         raise Failed(f"{command[0]} ended with {done.returncode}: {done.stdout}{done.stderr}")
     return done.stdout
