@@ -57,6 +57,11 @@ impl RetainedBounds {
         let bound = self.groups.iter().find(|(one, _)| *one == group);
         bound.map(|(_, index)| device_version(*index))
     }
+
+    /// Makes all indexes unknown.
+    pub fn reset(&mut self) {
+        self.groups.iter_mut().for_each(|(_, index)| *index = 0);
+    }
 }
 
 /// What the meta group holds.

@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, steady, wait_node_ready};
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
+use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, figure, fresh, publish,
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, figure, fresh, props,
+    publish,
 };
 use serde_json::Value;
 
@@ -246,5 +248,44 @@ fn very_many_retained_messages_reach_a_subscriber_and_an_empty_node_while_they_c
         stuck.cut();
         let nodes: Vec<&Broker> = cluster.nodes.iter().chain([&fourth]).collect();
         assert_alike(&nodes, &model);
+    });
+}
+
+#[test]
+fn a_paused_replay_does_not_follow_newer_messages_however_many_topics_change() {
+    let node = Launch::new("home")
+        .env("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", 800)
+        .start();
+    block_on(async {
+        let open = async |hello| Client::connect(node.mqtt(), Version::V5, hello).await;
+        set(open(connect("setter")).await, 0..600).await;
+        let mut reader = open(connect("reader").props(props().u16(prop::RECEIVE_MAXIMUM, 1))).await;
+        let mut changer = open(connect("changer")).await;
+        changer
+            .publish(publish(MARKER).qos1(1).retain().payload("end"))
+            .await;
+        reader.subscribe("#", 1).await;
+        let mut model: Model = (0..600).map(|n| (topic(n), payload(n, 0))).collect();
+        let first = reader.recv_publish().await;
+        for round in 0..210 {
+            for number in 0..100 {
+                changer
+                    .send(publish(format!("noise/{round}/{number}")).retain())
+                    .await;
+            }
+            for _ in 0..100 {
+                reader.take("").await;
+            }
+            if round == 105 {
+                for number in (0..600).step_by(5) {
+                    changer
+                        .publish(publish(topic(number)).qos1(1).retain().payload("new"))
+                        .await;
+                    model.insert(topic(number), "new".into());
+                }
+            }
+        }
+        reader.acknowledge(&first).await;
+        assert!(view(&mut reader, Model::new()).await == model);
     });
 }

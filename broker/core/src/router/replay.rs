@@ -78,6 +78,16 @@ struct Page {
     next: Option<String>,
 }
 
+/// How a replay reads its pages.
+struct Reader {
+    /// The most messages in a page.
+    limit: usize,
+    /// What the replicas of the session groups must have applied.
+    applied: RetainedBounds,
+    /// The last result of `Output::track_page`.
+    resets: u64,
+}
+
 impl ReplayProgress {
     /// Creates the progress of a replay that was requested at index `since` and has reached topic `after`.
     pub fn new(since: u64, after: String) -> Self {
@@ -131,10 +141,15 @@ impl Router {
         let page_max = self.retained_rate.map_or(PAGE, |rate| {
             PAGE.min(rate.get().div_ceil(PAGES_A_SECOND) as usize)
         });
+        let mut reader = Reader {
+            limit: page_max,
+            applied: replay.bounds.clone(),
+            resets: 0,
+        };
         loop {
             let Some(page) = self
-                .next_page(&mut replay, cursor.as_deref(), page_max)
-                .await
+                .fresh_page(&mut replay, cursor.as_deref(), &mut reader)
+                .await?
             else {
                 return Ok(None);
             };
@@ -164,14 +179,37 @@ impl Router {
         }
     }
 
+    /// Reads a page that is not older than any live message that the session has forgotten.
+    async fn fresh_page(
+        &self,
+        replay: &mut Replay,
+        after: Option<&str>,
+        reader: &mut Reader,
+    ) -> Result<Option<Page>, Refused> {
+        while let Some(page) = self.next_page(replay, after, reader).await {
+            let topics = page.messages.iter().map(|(.., one)| one.topic.as_str());
+            let resets = replay.session.output().lock().track_page(topics);
+            if std::mem::replace(&mut reader.resets, resets) == resets {
+                return Ok(Some(page));
+            }
+            self.cluster().read_index().await?;
+            reader.applied.reset();
+            let fixed = self.cluster().fix_bounds(&mut reader.applied);
+            if replay.unless_cancelled(fixed).await.is_none() {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
     /// Reads a page that overtakes no live message of an earlier subscription. Returns `None` if the replay is cancelled.
     async fn next_page(
         &self,
         replay: &mut Replay,
         after: Option<&str>,
-        limit: usize,
+        reader: &Reader,
     ) -> Option<Page> {
-        let mut page = self.read_page(replay, after, limit).await?;
+        let mut page = self.read_page(replay, after, reader).await?;
         let is_recent = page.age < self.cluster().barrier_max();
         if (is_recent || !replay.has_read_queue()) && replay.shares_topic_of(&page) {
             if is_recent {
@@ -181,7 +219,7 @@ impl Router {
             if !until(replay, |session| session.has_read_before(end)).await {
                 return None;
             }
-            page = self.read_page(replay, after, limit).await?;
+            page = self.read_page(replay, after, reader).await?;
         }
         Some(page)
     }
@@ -202,10 +240,15 @@ impl Router {
         let _ = tokio::time::timeout(self.cluster().barrier_max(), enqueued).await;
     }
 
-    /// Reads up to `limit` messages of the replay that follow the topic `after`. Returns `None` if the replay is cancelled.
-    async fn read_page(&self, replay: &Replay, after: Option<&str>, limit: usize) -> Option<Page> {
+    /// Reads the messages of the replay that follow the topic `after`. Returns `None` if the replay is cancelled.
+    async fn read_page(
+        &self,
+        replay: &Replay,
+        after: Option<&str>,
+        reader: &Reader,
+    ) -> Option<Page> {
         let cluster = self.cluster();
-        let read = cluster.read_retained(&replay.filter, &replay.bounds, after, limit);
+        let read = cluster.read_retained(&replay.filter, &reader.applied, after, reader.limit);
         let mut page = replay.unless_cancelled(read).await?;
         let upto = |one: &Found| replay.bounds.version_of(one.group).unwrap_or(replay.upto);
         page.found.retain(|one| {

@@ -17,11 +17,24 @@ const RECENT_INDEXES: u64 = 10_000;
 pub(super) struct RetainedDedup {
     /// `None` while no replay is pending. A later replay also sends the messages that arrived live before it.
     live: Option<HashMap<u64, Live, RandomState>>,
+    /// Set once `live` is full.
+    overflow: Option<Box<Overflow>>,
+    /// The topics of the page that the replay has read last.
+    page: Vec<u64>,
     /// The index up to which a replay has replaced the live messages of a topic.
     replayed: HashMap<u64, u64, RandomState>,
     /// Counts live messages.
     arrivals: u64,
     hasher: RandomState,
+}
+
+/// Further topics that came live. At [`TOPICS_MAX`], all but those of the replay's page are forgotten. The replay must then read
+/// from replicas that have caught up, because these hold no message that a forgotten one has replaced.
+#[derive(Debug, Default)]
+struct Overflow {
+    live: HashMap<u64, Live, RandomState>,
+    /// How often topics were forgotten.
+    resets: u64,
 }
 
 /// The latest message of a topic that came live.
@@ -59,7 +72,15 @@ impl RetainedDedup {
 
     /// Stops tracking live messages after the last replay.
     pub fn end(&mut self) {
-        self.live = None;
+        (self.live, self.overflow, self.page) = (None, None, Vec::new());
+    }
+
+    /// Keeps tracking these topics until the next call. Returns how often others were forgotten so far.
+    pub fn track_page<'a>(&mut self, topics: impl Iterator<Item = &'a str>) -> u64 {
+        self.page.clear();
+        self.page
+            .extend(topics.map(|topic| self.hasher.hash_one(topic)));
+        self.overflow.as_ref().map_or(0, |overflow| overflow.resets)
     }
 
     /// Records a live message retained at this meta index. Returns `false` if a replay has replaced it.
@@ -75,11 +96,15 @@ impl RetainedDedup {
         {
             self.arrivals += 1;
             let arrival = self.arrivals;
-            let has_capacity = live.len() < TOPICS_MAX;
-            match live.get_mut(&topic) {
-                Some(latest) if latest.index <= index => *latest = Live { index, arrival },
-                None if has_capacity => drop(live.insert(topic, Live { index, arrival })),
-                _ => {}
+            let live = if live.len() < TOPICS_MAX || live.contains_key(&topic) {
+                live
+            } else {
+                self.overflow
+                    .get_or_insert_default()
+                    .reserve_one(&self.page)
+            };
+            if live.get(&topic).is_none_or(|latest| latest.index <= index) {
+                live.insert(topic, Live { index, arrival });
             }
         }
         is_new
@@ -87,8 +112,9 @@ impl RetainedDedup {
 
     /// Tells whether this message, or a newer message of its topic, arrived live after `since`.
     pub fn came_live(&self, index: u64, topic: &str, since: u64) -> bool {
-        let live = self.live.as_ref();
-        let latest = live.and_then(|live| live.get(&self.hasher.hash_one(topic)));
+        let topic = self.hasher.hash_one(topic);
+        let latest = self.live.as_ref().and_then(|live| live.get(&topic));
+        let latest = latest.or_else(|| self.overflow.as_ref()?.live.get(&topic));
         latest.is_some_and(|latest| latest.index >= index && latest.arrival > since)
     }
 
@@ -106,6 +132,19 @@ impl RetainedDedup {
     /// Tells whether any replayed message may still arrive live.
     pub fn has_replayed(&self) -> bool {
         !self.replayed.is_empty()
+    }
+}
+
+impl Overflow {
+    fn reserve_one(&mut self, page: &[u64]) -> &mut HashMap<u64, Live, RandomState> {
+        if self.live.len() >= TOPICS_MAX {
+            let kept = page
+                .iter()
+                .filter_map(|topic| self.live.remove_entry(topic));
+            self.live = kept.collect();
+            self.resets += 1;
+        }
+        &mut self.live
     }
 }
 
@@ -209,5 +248,18 @@ mod tests {
             (dedup.live.map(|live| live.len()), dedup.replayed.len()),
             (Some(TOPICS_MAX), TOPICS_MAX)
         );
+    }
+
+    #[test]
+    fn the_topics_of_a_page_are_tracked_however_many_others_come_live() {
+        let mut dedup = RetainedDedup::default();
+        let since = dedup.begin();
+        assert_eq!(dedup.track_page(["15000"].into_iter()), 0);
+        for index in 1..35_000 {
+            dedup.comes_live(index, &index.to_string());
+        }
+        let known = ["1", "15000", "15001", "34000"].map(|topic| dedup.came_live(1, topic, since));
+        assert_eq!(known, [true, true, false, true]);
+        assert_eq!(dedup.track_page(std::iter::empty()), 2);
     }
 }

@@ -37,6 +37,11 @@ impl Output {
         dedup.is_none_or(|dedup| dedup.comes_live(retain_index, topic))
     }
 
+    /// Call with the topics of each page of a replay. Returns how often live messages of other topics were forgotten.
+    pub fn track_page<'a>(&mut self, topics: impl Iterator<Item = &'a str>) -> u64 {
+        self.dedup().map_or(0, |dedup| dedup.track_page(topics))
+    }
+
     /// Tells whether a message of this topic that is newer than `index` arrived live after `since`.
     pub fn is_outdated(&self, index: u64, topic: &str, since: u64) -> bool {
         let dedup = self.rare.as_ref().and_then(|rare| rare.dedup.as_ref());
