@@ -22,11 +22,11 @@ stage_rustdoc() {
 
 # The client rumqttc and the fuzz targets, which are not in the workspace.
 stage_satellites() {
-    provide c++
     # shellcheck disable=SC2154 # tools.bash sets it
     export CARGO_TARGET_DIR="$target"
     cargo clippy --locked "${rumqttc[@]}" -- -D warnings
-    cargo check --locked --manifest-path tests/fuzz/Cargo.toml
+    # A check links nothing, so it need not compile libFuzzer. The path only has to exist.
+    CUSTOM_LIBFUZZER_PATH="$PWD/tests/fuzz/run" cargo check --locked --manifest-path tests/fuzz/Cargo.toml
 }
 
 stage_scripts() {
