@@ -78,6 +78,26 @@ struct Page {
     next: Option<String>,
 }
 
+impl Page {
+    /// Ends the page before its first topic that `other` lacks. Returns `false`, and changes nothing, if it begins with one.
+    fn cut_to(&mut self, other: &Page) -> bool {
+        let mut known = other.messages.iter().map(|(.., one)| &one.topic);
+        let mut topics = self.messages.iter().map(|(.., one)| &one.topic);
+        match topics.position(|topic| !known.any(|one| one == topic)) {
+            None => true,
+            Some(0) => false,
+            Some(len) => {
+                self.messages.truncate(len);
+                self.next = self
+                    .messages
+                    .back()
+                    .map(|(.., last)| last.topic.as_str().into());
+                true
+            }
+        }
+    }
+}
+
 /// How a replay reads its pages.
 struct Reader {
     /// The most messages in a page.
@@ -186,12 +206,18 @@ impl Router {
         after: Option<&str>,
         reader: &mut Reader,
     ) -> Result<Option<Page>, Refused> {
-        while let Some(page) = self.next_page(replay, after, reader).await {
+        let mut stale: Option<Page> = None;
+        while let Some(mut page) = self.next_page(replay, after, reader).await {
+            // The session has tracked these topics since the last attempt, however many others it has forgotten.
+            if stale.is_some_and(|stale| page.cut_to(&stale)) {
+                return Ok(Some(page));
+            }
             let topics = page.messages.iter().map(|(.., one)| one.topic.as_str());
             let resets = replay.session.output().lock().track_page(topics);
             if std::mem::replace(&mut reader.resets, resets) == resets {
                 return Ok(Some(page));
             }
+            stale = Some(page);
             self.cluster().read_index().await?;
             reader.applied.reset();
             let fixed = self.cluster().fix_bounds(&mut reader.applied);
@@ -415,4 +441,42 @@ fn message_of(retained: RetainedMessage, expires_at_ms: Option<u64>) -> Option<M
         expires_at_ms,
         is_ordered: false,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use flotte_cluster::wire::RetainedMessage;
+
+    use super::*;
+
+    fn page(topics: &'static str) -> Page {
+        let found = |topic: &'static str| {
+            let stored = RetainedMessage {
+                topic: topic.into(),
+                ..RetainedMessage::default()
+            };
+            (1, 1, message_of(stored, None).unwrap())
+        };
+        Page {
+            messages: topics.split(' ').map(found).collect(),
+            age: Duration::ZERO,
+            next: None,
+        }
+    }
+
+    #[test]
+    fn a_page_that_is_read_again_ends_with_the_tracked_topics() {
+        for (topics, expected) in [
+            ("a c", (true, 2, None)),
+            ("a c d", (true, 2, Some("c"))),
+            ("d e", (false, 2, None)),
+        ] {
+            let mut again = page(topics);
+            let is_usable = again.cut_to(&page("a b c"));
+            assert_eq!(
+                (is_usable, again.messages.len(), again.next.as_deref()),
+                expected
+            );
+        }
+    }
 }
