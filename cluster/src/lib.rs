@@ -36,6 +36,7 @@ pub mod wire {
         Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients,
         Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits,
         QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy,
-        SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage, TraceContext,
+        SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage, TopicSummary,
+        TraceContext,
     };
 }

@@ -82,14 +82,18 @@ impl Layered<'_> {
         buffer: &mut BytesMut,
     ) -> Poll<io::Result<Option<usize>>> {
         let start = buffer.len();
-        self.poll_push(cx)?;
+        // A peer that is gone may have left data. So a failed write counts only after that.
+        let pushed = self.poll_push(cx);
         if self.layers.lock().ended.is_some() {
             return Poll::Ready(Ok(Some(0)));
         }
         RECEIVED.with_borrow_mut(|received| {
             received.clear();
             received.reserve(READ_BYTES);
-            let read = ready!(self.stream.poll_read(cx, received))?;
+            let Poll::Ready(read) = self.stream.poll_read(cx, received)? else {
+                pushed?;
+                return Poll::Pending;
+            };
             if read == 0 {
                 return Poll::Ready(Ok(Some(0)));
             }

@@ -14,7 +14,7 @@ use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge, PurgeReply,
-    StoreTopicId,
+    StoreTopicId, TopicSummary,
 };
 use futures::future::BoxFuture;
 use prost::Message;
@@ -44,6 +44,7 @@ pub struct Opened {
     pub overtakes: bool,
     /// What earlier connections of the client gave to [`Cluster::order_topic`].
     pub ordered_topics: Vec<u32>,
+    pub older_ordered_topics: Option<TopicSummary>,
 }
 
 /// The quota that a command holds until it is committed.
@@ -121,6 +122,7 @@ impl Cluster {
             drops_will: reply.drops_will,
             overtakes: reply.overtakes,
             ordered_topics: reply.ordered_topics,
+            older_ordered_topics: reply.older_ordered_topics,
             durable,
         })
     }

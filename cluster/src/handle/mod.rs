@@ -37,10 +37,11 @@ use flotte_cluster_base::level::FeatureLevel;
 pub use flotte_cluster_base::replica::Role;
 pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
+pub use flotte_cluster_state::client_topics::{summary_contains, topic_hash};
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OrderedTopics, OutboxEntry, QueueOwner,
-    QueueWatcher, QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher, topic_hash,
+    QueueWatcher, QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

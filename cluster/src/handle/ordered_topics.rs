@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::topic_hash;
+use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::Patience;
 use flotte_mqtt::topic::TopicName;
@@ -40,6 +40,7 @@ impl Cluster {
         let order = OrderTopic {
             client: client.to_vec().into(),
             topic: topic_hash(topic.as_str().as_bytes()),
+            shape: topic_shape(topic.as_str().as_bytes()),
             epoch,
         };
         let (stored, cluster) = (self.store_order(order.clone()), self.clone());

@@ -1,10 +1,10 @@
 //! The replicated state machines: [`meta`] for the meta group, and [`group`] for the session groups. They apply committed
 //! entries, and know neither the consensus library nor the network.
 
+pub mod client_topics;
 pub mod group;
 pub mod leader;
 pub mod meta;
-mod recent_hashes;
 #[cfg(test)]
 mod tests;
 

@@ -1449,7 +1449,7 @@ pub mod meta_record {
         #[prost(message, tag = "62")]
         EndedQueue(super::EndedQueueRecord),
         #[prost(message, tag = "63")]
-        MixedTopics(super::HashesRecord),
+        MixedTopics(super::MixedTopicsRecord),
     }
 }
 /// `$share/NAME/FILTER` had no queue at log index `version` of its home group. `lanes` has the numbers of lanes that its routes had.
@@ -1479,11 +1479,32 @@ pub struct AssemblyRecord {
     #[prost(uint64, tag = "5")]
     pub held_bytes: u64,
 }
-/// Since level 10: hashes of a publisher and a topic, the oldest first. The lowest two bits tell what is known about them.
+/// Since level 10: pairs of a client and a topic. The latest are `entries`, the oldest first. The others are in a Bloom filter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashesRecord {
+pub struct ClientTopicsRecord {
     #[prost(fixed64, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<u64>,
+    #[prost(fixed64, repeated, tag = "2")]
+    pub bloom: ::prost::alloc::vec::Vec<u64>,
+    #[prost(fixed64, repeated, tag = "3")]
+    pub patterns: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MixedTopicsRecord {
+    #[prost(message, optional, tag = "2")]
+    pub deleted_at_qos0: ::core::option::Option<ClientTopicsRecord>,
+    #[prost(message, optional, tag = "3")]
+    pub deleted_reliably: ::core::option::Option<ClientTopicsRecord>,
+    #[prost(message, optional, tag = "4")]
+    pub mixed: ::core::option::Option<ClientTopicsRecord>,
+}
+/// The older topics of one client: its word of the Bloom filter, and patterns that cover the topics.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicSummary {
+    #[prost(fixed64, tag = "1")]
+    pub bloom: u64,
+    #[prost(fixed64, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FenceRecord {
@@ -1890,6 +1911,8 @@ pub struct OpenReply {
     /// Since level 10: the topics of the client's earlier `OrderTopic` commands.
     #[prost(fixed32, repeated, tag = "12")]
     pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
+    #[prost(message, optional, tag = "14")]
+    pub older_ordered_topics: ::core::option::Option<TopicSummary>,
     /// Since level 10: the node of the previous connection, if it may still route its publishes; 0 = none.
     #[prost(uint64, tag = "13")]
     pub unsettled_at: u64,
@@ -2412,6 +2435,8 @@ pub struct OrderTopic {
     pub topic: u32,
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
+    #[prost(fixed64, tag = "4")]
+    pub shape: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderTopicReply {
@@ -2798,9 +2823,9 @@ pub mod group_record {
         #[prost(message, tag = "62")]
         EndedShare(super::EndedShareRecord),
         #[prost(message, tag = "63")]
-        MixedTopics(super::HashesRecord),
+        MixedTopics(super::MixedTopicsRecord),
         #[prost(message, tag = "64")]
-        OrderedTopics(super::HashesRecord),
+        OrderedTopics(super::ClientTopicsRecord),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.
@@ -2883,9 +2908,6 @@ pub struct ClientRecord {
     /// From feature level 9 on.
     #[prost(message, optional, tag = "12")]
     pub sn: ::core::option::Option<SnRecord>,
-    /// Since level 10: the hashes of the client's latest ordered topics.
-    #[prost(fixed32, repeated, tag = "14")]
-    pub ordered_topics: ::prost::alloc::vec::Vec<u32>,
 }
 /// What the durable session of an MQTT-SN client keeps beyond that of MQTT.
 #[derive(Clone, PartialEq, ::prost::Message)]

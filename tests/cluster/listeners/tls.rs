@@ -442,3 +442,30 @@ fn a_takeover_across_listeners_sends_disconnect() {
         first.expect_closed().await;
     });
 }
+
+#[test]
+fn input_is_read_to_its_end_after_a_write_has_failed() {
+    block_on(async {
+        let authority = Authority::new();
+        let node = node(&authority)
+            .env("FLOTTE_LIMITS__PUBLISH_BYTES_RATE", 1)
+            .start();
+        let mut other = Client::connect(node.mqtt(), Version::V5, connect("other")).await;
+        other.subscribe("up", 0).await;
+        let mut device = tls_client(&node, &authority, None).await;
+        device.subscribe("down", 0).await;
+        // The rate limit pauses reading, so the next packet stays in the socket.
+        device.send(publish("up").payload([0; 500])).await;
+        other.recv_publish().await;
+        device.send(publish("up")).await;
+        device.cut();
+        let end = std::time::Instant::now() + other.patience;
+        while admin::metric(node.admin(), "flotte_publishes_abandoned_total") != Some(1.0) {
+            assert!(
+                std::time::Instant::now() < end,
+                "the publish is not counted"
+            );
+            other.publish(publish("down").qos1(1)).await;
+        }
+    });
+}

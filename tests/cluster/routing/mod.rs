@@ -5,6 +5,7 @@ mod bridge_remotes;
 mod bridges;
 mod durable_shares;
 pub mod lanes;
+mod last_publishes;
 mod many_retained;
 mod messages;
 mod packet_order;

@@ -392,3 +392,32 @@ fn a_client_that_reconnects_at_once_does_not_overtake_its_retained_messages() {
         }
     });
 }
+
+#[test]
+fn a_deletion_orders_its_topic_however_many_deletions_follow() {
+    block_on(async {
+        let node = Launch::new("deletions").start();
+        let slow = connect("r").props(props().u16(prop::RECEIVE_MAXIMUM, 1));
+        let mut reader = reconnect(node.mqtt(), Version::V5, slow).await;
+        reader.subscribe("t", 1).await;
+        let mut gateway = Client::connect(node.mqtt(), Version::V5, connect("g")).await;
+        gateway.publish(publish("t").qos1(1).payload("busy")).await;
+        let busy = reader.recv_publish().await;
+        gateway.publish(publish("t").qos1(1).retain()).await;
+        for batch in 0..70 {
+            for id in 1..=60 {
+                gateway
+                    .send(publish(format!("{batch}/{id}")).qos1(id).retain())
+                    .await;
+            }
+            for _ in 0..60 {
+                gateway.next().await;
+            }
+        }
+        gateway.send(publish("t").retain().payload("new")).await;
+        gateway.fence().await;
+        reader.acknowledge(&busy).await;
+        reader.take("").await;
+        reader.take("new").await;
+    });
+}

@@ -154,6 +154,8 @@ struct Rare {
     span: Option<Box<Span>>,
     /// The client is a bridge of a Flotte cluster.
     is_bridge: bool,
+    /// The connection ends because of a takeover or a failed write.
+    is_interrupted: bool,
 }
 
 impl Rare {
@@ -319,7 +321,9 @@ impl Connection {
             Event::Willed(Ok(())) => self.process(),
             // No publish was acknowledged, so the client resends them after it reconnects.
             Event::Willed(Err(refused)) => Err(refused.into()),
-            Event::Requested(Err(ReasonCode::SessionTakenOver)) => Err(End::TakenOver),
+            Event::Requested(Err(ReasonCode::SessionTakenOver)) => {
+                Err(self.interrupt(End::TakenOver))
+            }
             Event::Requested(done) => {
                 done.map_err(End::Refused)?;
                 self.resume_deferred();

@@ -104,7 +104,7 @@ impl Connection {
         End::Refused(ReasonCode::QuotaExceeded)
     }
 
-    fn disconnected(&self, disconnect: &Disconnect) -> End {
+    pub(super) fn disconnected(&self, disconnect: &Disconnect) -> End {
         let expiry_s = disconnect.properties.session_expiry();
         // [MQTT-3.14.2-2]: DISCONNECT cannot make a session durable if CONNECT set an expiry of 0.
         if expiry_s.is_some_and(|expiry| expiry > 0) && !self.session.outlives_connection() {

@@ -10,8 +10,11 @@ impl Connection {
         if wake.has(Wake::RESET) {
             return Err(End::Reset);
         }
-        if wake.has(Wake::TAKEN_OVER) {
+        if wake.has(Wake::TAKEN_OVER) && wake.has(Wake::REVOKED) {
             return Err(End::TakenOver);
+        }
+        if wake.has(Wake::TAKEN_OVER) {
+            return Err(self.interrupt(End::TakenOver));
         }
         if wake.has(Wake::BANNED) {
             return Err(End::SentAway(ReasonCode::Banned));
@@ -26,7 +29,7 @@ impl Connection {
             return Err(End::Moved);
         }
         if wake.has(Wake::BROKEN) {
-            return Err(End::Lost);
+            return Err(self.interrupt(End::Lost));
         }
         if wake.has(Wake::UNACKNOWLEDGED) {
             return Err(self.end_unacknowledged());

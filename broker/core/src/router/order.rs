@@ -47,7 +47,9 @@ impl Router {
     /// direct way.
     pub fn order_topic(&self, order: &OrderTopic) -> bool {
         let announced = self.announced_topics.get_or_init(Default::default);
-        announced.write().extend(&order.client, &[order.topic]);
+        announced
+            .write()
+            .insert_hashed(&order.client, order.topic, order.shape);
         let origin = Origin {
             epoch: order.epoch,
             overtakes: false,
@@ -58,19 +60,28 @@ impl Router {
 
     fn is_topic_ordered(&self, message: &Outgoing, matched: &Matched) -> bool {
         let client = message.publisher.as_bytes();
-        let topic = || topic_hash(message.topic.as_str().as_bytes());
+        let topic = message.topic.as_str().as_bytes();
         // The fence comes first, and `order_topic` reads it last. So one of the two calls sees the other.
         if let Some(origin) = message.origin
             && origin.overtakes
             && matched.is_stored(QoS::AtLeastOnce)
         {
             let is_full = self.fences.lock().len() >= FENCES_MAX;
-            let fenced = if is_full { ALL_TOPICS } else { topic() };
+            let fenced = if is_full {
+                ALL_TOPICS
+            } else {
+                topic_hash(topic)
+            };
             self.pass_fence(&topic_fence(client, fenced), origin);
         }
         let announced = self.announced_topics.get();
-        announced.is_some_and(|all| all.read().contains(client, topic()))
-            || self.cluster.was_ordered(&message.topic, client)
+        if announced.is_some_and(|all| all.read().contains(client, topic)) {
+            // This may be a false match, which other nodes do not share.
+            let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
+            tokio::spawn(self.cluster.order_topic(&message.topic, client, epoch));
+            return true;
+        }
+        self.cluster.was_ordered(&message.topic, client)
     }
 
     fn pass_fence(&self, key: &[u8], origin: Origin) -> bool {

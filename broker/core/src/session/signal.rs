@@ -39,6 +39,9 @@ impl Wake {
     pub const PACED: Wake = Wake(4096);
     /// A message that the client does not acknowledge blocks its durable queue.
     pub const UNACKNOWLEDGED: Wake = Wake(8192);
+    /// The reasons after which no further publish of the client is accepted.
+    pub const REVOKED: Wake =
+        Wake(Self::CLOSE.0 | Self::RESET.0 | Self::UNAUTHORIZED.0 | Self::BANNED.0);
 
     /// Tells whether this set contains any reason of `other`.
     pub fn has(self, other: Wake) -> bool {
@@ -59,6 +62,11 @@ impl Signal {
         if self.flags.fetch_or(wake.0, Ordering::AcqRel) & wake.0 != wake.0 {
             self.task.wake();
         }
+    }
+
+    /// Returns the reasons, and leaves them set.
+    pub fn peek(&self) -> Wake {
+        Wake(self.flags.load(Ordering::Acquire))
     }
 
     /// Waits for reasons and takes them all. One task waits at a time.

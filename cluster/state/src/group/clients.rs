@@ -40,8 +40,6 @@ pub struct Client {
     pub opened_by: NodeId,
     /// The state time until which the client's publishes may still be in flight.
     pub unsettled_until_ms: u64,
-    /// The hashes of the client's latest ordered topics, the oldest first.
-    pub ordered_topics: Box<[u32]>,
     /// Set once a client of MQTT-SN has used `session`. It ends with the session.
     pub sn: Option<Arc<SnState>>,
 }

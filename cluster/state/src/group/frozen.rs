@@ -95,7 +95,6 @@ impl Frozen {
             let record = ClientRecord {
                 opened_by: client.session.map_or(0, |_| client.opened_by.0),
                 unsettled_until_ms: 0,
-                ordered_topics: Vec::new(),
                 ..client_record(id, client)
             };
             digest.add("clients", &record);

@@ -27,7 +27,7 @@ mod wills;
 pub use clients::{Client, usage_of_open};
 pub use commands::read_command;
 pub use machine::{Applied, GroupMachine};
-pub use ordered_topics::{OrderedTopics, topic_hash};
+pub use ordered_topics::OrderedTopics;
 pub use outbox::{Outbox, OutboxEntry, UNHEARD_MS};
 pub use pending_kicks::{Ended, PendingKicks};
 pub use queue_rules::{QueueOwner, QueueRules};

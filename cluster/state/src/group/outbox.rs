@@ -129,9 +129,7 @@ impl Outbox {
 
     /// Handles the previous owner's report that connection `epoch` ended. Returns `true` if this releases a will to the leader.
     pub(super) fn heard(&mut self, client: &Bytes, epoch: u64, discard: bool) -> bool {
-        let awaits = |held: Held| held.unheard == Some(epoch);
-        let mut keys = self.keys_of(client).into_iter();
-        let Some(key) = keys.find(|key| self.held(*key).is_some_and(awaits)) else {
+        let Some(key) = self.unheard_will(client, epoch) else {
             return false;
         };
         if discard {
@@ -150,6 +148,13 @@ impl Outbox {
             }
             None => false,
         }
+    }
+
+    /// The key of the will that waits for the report of connection `epoch`.
+    pub(super) fn unheard_will(&self, client: &Bytes, epoch: u64) -> Option<u64> {
+        let awaits = |held: Held| held.unheard == Some(epoch);
+        let mut keys = self.keys_of(client).into_iter();
+        keys.find(|key| self.held(*key).is_some_and(awaits))
     }
 
     /// Hands all pending messages of a reconnected client to the node that opened it. Large messages do not fit into a reply, so the
@@ -176,22 +181,27 @@ impl Outbox {
                 };
             }
         }
-        let returned = self.returned(client, 0, budget);
+        let returned = self.returned(client, 0, u64::MAX, budget);
         (returned.more || !returned.messages.is_empty()).then_some(returned)
     }
 
-    /// Returns a reconnected client's messages with keys above `after`, until `budget` bytes are used up.
+    /// Returns a reconnected client's messages with keys between `after` and `before`, until `budget` bytes are used up.
     pub(super) fn returned(
         &self,
         client: &Bytes,
         after: u64,
+        before: u64,
         budget: &mut usize,
     ) -> ReturnedMessages {
         let mut returned = ReturnedMessages {
             floor: self.floor(),
             ..ReturnedMessages::default()
         };
-        for key in self.keys_of(client).into_iter().filter(|key| *key > after) {
+        for key in self
+            .keys_of(client)
+            .into_iter()
+            .filter(|key| after < *key && *key < before)
+        {
             if *budget == 0 {
                 returned.more = true;
                 break;

@@ -112,7 +112,7 @@ impl GroupState {
         records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
         records.extend(self.mixed_topics.record().map(R::MixedTopics));
-        records.extend(self.ordered_topics.0.record().map(R::OrderedTopics));
+        records.extend(self.ordered_topics.record().map(R::OrderedTopics));
         records.extend(self.sessions.counts_record().map(R::Counts));
         records.extend(self.sessions.shares().moves_record().map(R::Moves));
         records.into_iter().map(whole).collect()
@@ -145,8 +145,8 @@ impl GroupState {
                 self.pending_kicks.insert(ended, kick.since_ms);
             }
             R::Retained(record) => self.restore_retained(record, apart)?,
-            R::MixedTopics(record) => self.mixed_topics.restore(&record),
-            R::OrderedTopics(record) => self.ordered_topics.0.restore(&record),
+            R::MixedTopics(record) => self.mixed_topics = record.into(),
+            R::OrderedTopics(record) => self.ordered_topics = record.into(),
             R::RetainedKeys(record) => self.retained_keys.restore(record),
             R::Keys(record) => self.keys.restore(record),
             R::EndedShare(record) => self.ended_shares.push(record),
@@ -211,7 +211,6 @@ impl GroupState {
             session: None,
             opened_by: NodeId(c.opened_by),
             unsettled_until_ms: c.unsettled_until_ms,
-            ordered_topics: c.ordered_topics.into(),
             sn: c.sn.map(|record| Arc::new(record.into())),
         };
         self.arm(&c.client, &client);
@@ -232,7 +231,6 @@ pub(super) fn client_record(id: &[u8], c: &Client) -> ClientRecord {
         user: c.user.as_deref().map(Into::into),
         opened_by: c.opened_by.0,
         unsettled_until_ms: c.unsettled_until_ms,
-        ordered_topics: c.ordered_topics.to_vec(),
         sn: c.sn.as_deref().map(SnState::record),
     }
 }

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Open, OutboxMessage, ReturnedMessages, TakeOutbox};
 
 use super::clients::Client;
@@ -108,15 +109,24 @@ impl GroupState {
     pub(super) fn take_outbox(&mut self, take: TakeOutbox, budget: &mut usize) -> ReturnedMessages {
         let client = self.clients.get(&take.client);
         if client.is_some_and(|client| client.epoch != take.epoch) {
-            return ReturnedMessages {
-                elsewhere: true,
-                ..ReturnedMessages::default()
+            // While the will of a displaced connection waits for its report, no newer connection publishes. So the displaced
+            // one may still publish the earlier messages, and then its own.
+            let may_finish = !take.is_over && self.sessions.level >= FeatureLevel::ORDERED_MESSAGES;
+            return match self.outbox.unheard_will(&take.client, take.epoch) {
+                Some(own) if may_finish => {
+                    self.outbox.returned(&take.client, take.after, own, budget)
+                }
+                _ => ReturnedMessages {
+                    elsewhere: true,
+                    ..ReturnedMessages::default()
+                },
             };
         }
         if take.is_over {
             self.outbox.stop_awaiting_owners(&take.client);
         }
-        self.outbox.returned(&take.client, take.after, budget)
+        self.outbox
+            .returned(&take.client, take.after, u64::MAX, budget)
     }
 }
 

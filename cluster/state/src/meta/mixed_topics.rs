@@ -1,27 +1,21 @@
 //! Finds the topics on which one client retains both at QoS 0 and at a higher QoS. These take different ways to a subscriber, so
 //! such messages must be *ordered* (P6). A client that keeps to one way pays nothing.
 
-use std::cell::LazyCell;
-
 use flotte_proto::retain_reply::Result as Outcome;
-use flotte_proto::{HashesRecord, RetainedMessage};
+use flotte_proto::{MixedTopicsRecord, RetainedMessage};
 
 use super::Retained;
-use crate::recent_hashes::RecentHashes;
+use crate::client_topics::ClientTopics;
 
-/// The oldest entry is forgotten first. The next change of the QoS brings it back.
-const ENTRIES_MAX: usize = 4_096;
+type Pairs = ClientTopics<4_096>;
 
-/// The lowest two bits of an entry.
-const DELETED_AT_QOS0: u64 = 0;
-const DELETED_RELIABLY: u64 = 1;
-const MIXED: u64 = 2;
-
-/// A client's last message shows its QoS, and whether it was ordered. If that message is gone, an entry here has the hash of its
-/// publisher and topic. Another pair with the same hash only takes the slower way.
+/// A client's last message shows its QoS, and whether it was ordered. If that message is gone, one of these sets has its
+/// publisher and topic. A pair that they report by mistake only takes the slower way.
 #[derive(Debug, Default)]
 pub struct MixedTopics {
-    entries: RecentHashes<ENTRIES_MAX>,
+    deleted_at_qos0: Pairs,
+    deleted_reliably: Pairs,
+    mixed: Pairs,
 }
 
 impl MixedTopics {
@@ -29,26 +23,23 @@ impl MixedTopics {
     pub fn handle_retain(&mut self, message: &RetainedMessage, former: Option<&Retained>) -> bool {
         let is_own = |former: &Retained| former.publisher() == message.publisher;
         if let Some(other) = former.filter(|former| former.is_ordered() && !is_own(former)) {
-            self.entries
-                .insert(hash(other.topic(), other.publisher()) | MIXED);
+            self.mixed.insert(other.publisher(), other.topic());
         }
         let shown = former
             .filter(|former| is_own(former))
             .map(|former| former.is_ordered() || (former.qos() == 0) != (message.qos == 0));
-        let own = if message.qos == 0 {
-            DELETED_AT_QOS0
+        let (same_way, other_way) = if message.qos == 0 {
+            (&mut self.deleted_at_qos0, &self.deleted_reliably)
         } else {
-            DELETED_RELIABLY
+            (&mut self.deleted_reliably, &self.deleted_at_qos0)
         };
-        let key = LazyCell::new(|| hash(&message.topic, &message.publisher));
+        let (client, topic) = (&message.publisher, &message.topic);
         let is_mixed = shown.unwrap_or_else(|| {
-            self.entries
-                .range(*key..=*key | MIXED)
-                .any(|entry| entry != *key | own)
+            other_way.contains(client, topic) || self.mixed.contains(client, topic)
         });
         if message.payload.is_empty() {
-            self.entries
-                .insert(*key | if is_mixed { MIXED } else { own });
+            let pairs = if is_mixed { &mut self.mixed } else { same_way };
+            pairs.insert(client, topic);
         }
         is_mixed
     }
@@ -57,7 +48,7 @@ impl MixedTopics {
     pub fn was_ordered(&self, topic: &[u8], client: &[u8], stored: Option<&Retained>) -> bool {
         match stored.filter(|stored| stored.publisher() == client) {
             Some(own) => own.is_ordered(),
-            None => !self.entries.is_empty() && self.entries.contains(hash(topic, client) | MIXED),
+            None => self.mixed.contains(client, topic),
         }
     }
 
@@ -70,17 +61,24 @@ impl MixedTopics {
         }
     }
 
-    pub fn record(&self) -> Option<HashesRecord> {
-        self.entries.record()
-    }
-
-    pub fn restore(&mut self, record: &HashesRecord) {
-        self.entries.restore(record);
+    pub fn record(&self) -> Option<MixedTopicsRecord> {
+        let record = MixedTopicsRecord {
+            deleted_at_qos0: self.deleted_at_qos0.record(),
+            deleted_reliably: self.deleted_reliably.record(),
+            mixed: self.mixed.record(),
+        };
+        (record != MixedTopicsRecord::default()).then_some(record)
     }
 }
 
-fn hash(topic: &[u8], publisher: &[u8]) -> u64 {
-    u64::from(crc32fast::hash(topic)) << 32 | u64::from(crc32fast::hash(publisher) << 2)
+impl From<MixedTopicsRecord> for MixedTopics {
+    fn from(record: MixedTopicsRecord) -> Self {
+        Self {
+            deleted_at_qos0: record.deleted_at_qos0.unwrap_or_default().into(),
+            deleted_reliably: record.deleted_reliably.unwrap_or_default().into(),
+            mixed: record.mixed.unwrap_or_default().into(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -105,8 +103,7 @@ mod tests {
             let is_ordered = topics.handle_retain(&message, former.as_ref());
             message.ordered = is_ordered;
             former = Retained::new(&message, 1, 1).filter(|_| !payload.is_empty());
-            let record = std::mem::take(&mut topics).record();
-            topics.restore(&record.unwrap_or_default());
+            topics = topics.record().unwrap_or_default().into();
             is_ordered
         })
     }

@@ -175,7 +175,7 @@ impl MetaState {
                     .insert(GroupId(placement.group), placement.into());
             }
             R::Proposer(record) => self.ledger.restore(record),
-            R::MixedTopics(record) => self.mixed_topics.restore(&record),
+            R::MixedTopics(record) => self.mixed_topics = record.into(),
             R::OutboxKeys(record) => self.outbox_keys.restore(record),
             R::Fence(record) => self.fences.restore(&record),
             R::DeviceTopics(record) => {

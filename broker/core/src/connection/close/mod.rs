@@ -1,7 +1,7 @@
 //! Closes a connection: sends DISCONNECT, releases the session and commits the close to the cluster.
 
 pub(super) mod end;
-pub(super) mod unread_disconnect;
+pub(super) mod unread;
 
 use std::sync::Arc;
 
@@ -13,7 +13,6 @@ use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version, codec};
 use flotte_transport::LayerError;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use metrics::counter;
 use tokio::task::JoinHandle;
@@ -26,7 +25,7 @@ use crate::activity::Direction;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
-use crate::session::{Wake, now_ms};
+use crate::session::{Wake, flush_dirty, now_ms};
 
 /// Ordered QoS 0 has no acknowledgement, so it counts as in flight for this long after the last packet.
 const IN_FLIGHT_MS: u64 = 1_000;
@@ -36,15 +35,31 @@ impl Connection {
     pub(super) fn close_in_turn(mut self, end: End) {
         let has_left = end == End::Disconnected { expiry_s: None };
         let is_lost = matches!(end, End::Lost | End::Refused(ReasonCode::KeepAliveTimeout));
-        if !(has_left || is_lost) || self.worker.pace.try_step() {
+        let has_input = end == End::TakenOver || end == End::Lost && self.is_interrupted();
+        if !has_input && (!(has_left || is_lost) || self.worker.pace.try_step()) {
             return self.close(end);
         }
         let later = async move {
-            self.worker.pace.step().await;
-            let end = match self.signal.wait().now_or_never() {
-                Some(wake) if wake.has(Wake::RESET) => End::Reset,
-                Some(wake) if wake.has(Wake::TAKEN_OVER) && is_lost => End::TakenOver,
+            if end != End::TakenOver {
+                self.worker.pace.step().await;
+            }
+            let mut last = None;
+            if has_input || is_lost && self.signal.peek().has(Wake::TAKEN_OVER) {
+                last = Box::pin(self.finish_input()).await;
+                flush_dirty(self.worker.shared.cluster().lease());
+            }
+            let end = match self.signal.peek() {
+                wake if wake.has(Wake::RESET) => End::Reset,
+                wake if wake.has(Wake::TAKEN_OVER) && is_lost => End::TakenOver,
                 _ => end,
+            };
+            let end = match (end, last) {
+                (End::Lost, Some(last)) => self.disconnected(&last),
+                // The client left first. The expiry of its session now belongs to the new connection.
+                (End::TakenOver, Some(last)) if last.reason == ReasonCode::Success => {
+                    End::Disconnected { expiry_s: None }
+                }
+                (end, _) => end,
             };
             self.close(end);
         };
@@ -52,7 +67,7 @@ impl Connection {
     }
 
     /// Releases everything that depends on the connection.
-    fn close(&mut self, mut end: End) {
+    fn close(&mut self, end: End) {
         // CONNACK or other answers may still wait for the end of a worker's turn.
         let leased = self.worker.shared.cluster().lease().held();
         self.session.output().lock().flush(now_ms(), leased);
@@ -87,10 +102,6 @@ impl Connection {
             requests.close(&shared.router);
         }
         shared.router.feed(&self.session);
-        if end == End::TakenOver && self.has_unread_disconnect() {
-            // The client left first. The expiry of its session now belongs to the new connection.
-            end = End::Disconnected { expiry_s: None };
-        }
         self.note_end(&end);
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
         let commit = self.commit_end(&end, routed, is_settled);

@@ -322,7 +322,7 @@ impl Arrival {
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
         connection.waiting = WaitQueue::behind(opened.outbox);
-        (opened.ordered_topics.into_iter()).for_each(|hash| connection.add_ordered_topic(hash));
+        connection.inherit_order(&opened.ordered_topics, opened.older_ordered_topics);
         connection.resume_replays(replays);
         Some(connection)
     }

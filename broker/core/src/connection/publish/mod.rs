@@ -139,7 +139,7 @@ impl Connection {
     }
 
     /// Moves the topic out of the packet, or resolves its alias.
-    fn take_topic(&self, publish: &mut Publish) -> Result<TopicName, End> {
+    pub(super) fn take_topic(&self, publish: &mut Publish) -> Result<TopicName, End> {
         let named = Some(std::mem::take(&mut publish.topic)).filter(|text| !text.is_empty());
         let parsed = named.map(TopicName::parse).transpose();
         let parsed = parsed.map_err(|e| {

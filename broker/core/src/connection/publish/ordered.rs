@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
-use flotte_cluster::handle::topic_hash;
-use flotte_cluster::wire::OutboxMessage;
+use flotte_cluster::handle::{summary_contains, topic_hash};
+use flotte_cluster::wire::{OutboxMessage, TopicSummary};
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::TopicName;
 
@@ -21,9 +21,24 @@ const TOPICS_MAX: usize = 65_536;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::connection) struct FirstTopic(NonZeroU32);
 
-/// The hashes of the other ordered topics.
+/// The other ordered topics.
 #[derive(Default)]
-pub(in crate::connection) struct OrderedTopics(BTreeSet<u32>);
+pub(in crate::connection) struct OrderedTopics {
+    hashes: BTreeSet<u32>,
+    older: Option<TopicSummary>,
+}
+
+impl OrderedTopics {
+    fn contains(&self, topic: &TopicName, hash: u32) -> bool {
+        let topic = topic.as_str().as_bytes();
+        self.hashes.len() >= TOPICS_MAX
+            || self.hashes.contains(&hash)
+            || self
+                .older
+                .as_ref()
+                .is_some_and(|all| summary_contains(all, topic))
+    }
+}
 
 impl FirstTopic {
     /// The cluster knows that the topic is ordered. That of a will is reported only with its first QoS 0 message.
@@ -59,7 +74,7 @@ impl Connection {
                 .rare
                 .as_ref()
                 .and_then(|rare| rare.ordered_topics.as_deref());
-            return others.is_some_and(|all| all.0.len() >= TOPICS_MAX || all.0.contains(&hash));
+            return others.is_some_and(|all| all.contains(topic, hash));
         }
         if qos == QoS::AtMostOnce && first != FirstTopic::reported(hash) {
             let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
@@ -78,13 +93,31 @@ impl Connection {
         self.waiting.begin_order(first, flush.flatten());
     }
 
+    /// Takes the ordered topics of the client's earlier connections.
+    pub(in crate::connection) fn inherit_order(
+        &mut self,
+        latest: &[u32],
+        older: Option<TopicSummary>,
+    ) {
+        latest.iter().for_each(|hash| self.add_ordered_topic(*hash));
+        if older.is_some() {
+            // `order` looks at the others only if there is a first topic.
+            self.ordered_topic.get_or_insert(FirstTopic::reported(0));
+            let rare = self.rare.get_or_insert_default();
+            rare.ordered_topics.get_or_insert_default().older = older;
+        }
+    }
+
     /// Adds a topic that the cluster knows as ordered.
-    pub(in crate::connection) fn add_ordered_topic(&mut self, hash: u32) {
+    fn add_ordered_topic(&mut self, hash: u32) {
         if self.ordered_topic.is_none_or(|first| first.hash() == hash) {
             self.ordered_topic = Some(FirstTopic::reported(hash));
         } else {
             let rare = self.rare.get_or_insert_default();
-            rare.ordered_topics.get_or_insert_default().0.insert(hash);
+            rare.ordered_topics
+                .get_or_insert_default()
+                .hashes
+                .insert(hash);
         }
     }
 }

@@ -312,14 +312,14 @@ impl WaitQueue {
         }
     }
 
-    pub(super) fn is_held_back(&self) -> bool {
+    pub(in crate::connection) fn is_held_back(&self) -> bool {
         let first = self.publishes().next();
         first.is_some_and(|first| first.obstacle.is_some())
     }
 
     /// Drops the QoS 2 publishes of a durable session whose connection has ended. Its outbox publishes them in order. Waiting for
     /// an obstacle is not enough then: the repeat of the earlier message may still be on its way when the obstacle resolves.
-    pub(super) fn leave_to_outbox(&mut self) {
+    pub(in crate::connection) fn leave_to_outbox(&mut self) {
         self.retain(|one| one.message.qos < QoS::ExactlyOnce);
     }
 

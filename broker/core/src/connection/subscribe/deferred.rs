@@ -111,7 +111,7 @@ impl Connection {
         self.process().err().unwrap_or(end)
     }
 
-    fn stop_deferring(&mut self) {
+    pub(in crate::connection) fn stop_deferring(&mut self) {
         if let Some(requests) = &mut self.requests {
             requests.deferred.is_ending = true;
         }

@@ -19,7 +19,7 @@ use flotte_cluster::wire::Close;
 use flotte_mqtt::session::Message;
 use flotte_transport::{self as transport, Socket};
 
-use super::close::unread_disconnect::UnreadInput;
+use super::close::unread::UnreadInput;
 use super::guard::ConnectionGuard;
 use super::handshake::bridge::Bridging;
 use super::publish::orphaned::OrphanUsage;

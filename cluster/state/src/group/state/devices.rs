@@ -11,7 +11,6 @@ use flotte_proto::{
 
 use super::{Effects, GroupState};
 use crate::group::sessions::parse;
-use crate::group::topic_hash;
 use crate::meta::{MixedTopics, Retained, RetainedSet, is_ordinary_update, parse_topic};
 
 /// One entry removes at most this many expired messages, so that apply stays fast.
@@ -88,7 +87,8 @@ impl GroupState {
         message.ordered = is_mixed;
         // A will gets no `OrderTopic`.
         if is_mixed && retain.outbox_key.is_some() {
-            self.add_ordered_topic(&message.publisher, topic_hash(&message.topic));
+            self.ordered_topics
+                .insert(&message.publisher, &message.topic);
         }
         let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.

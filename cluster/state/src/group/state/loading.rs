@@ -121,7 +121,6 @@ impl GroupState {
                 session: None,
                 opened_by: NodeId::default(),
                 unsettled_until_ms: 0,
-                ordered_topics: Box::default(),
                 sn: (!session.topic_ids.is_empty()).then(|| {
                     let (will, topic_ids) = (None, session.topic_ids.clone());
                     Arc::new(SnState { will, topic_ids })

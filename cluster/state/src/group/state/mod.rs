@@ -291,7 +291,7 @@ impl GroupState {
         };
         client.home = None;
         if client.is_connected() {
-            self.keep_will_topic_ordered(id, &mut client);
+            self.keep_will_topic_ordered(id, &client);
             client.hold_will(offline.ended_index, offline.ended_ms);
             if let Some(number) = client.session {
                 self.sessions.disconnect(number, None);
@@ -329,8 +329,6 @@ impl GroupState {
         if client.home.is_some() || client.will.is_some() || client.session.is_some() || is_trace {
             self.arm(&id, &client);
             self.clients.insert(&id, client);
-        } else {
-            self.ordered_topics.extend(&id, &client.ordered_topics);
         }
     }
 
@@ -347,7 +345,6 @@ impl GroupState {
         let Some(mut client) = self.remove(id) else {
             return false;
         };
-        self.ordered_topics.extend(id, &client.ordered_topics);
         // Hold the will, because the owner may be about to report a DISCONNECT.
         let owner = client.owner();
         let held = owner.map(|_| Held::unheard(client.epoch, self.time_ms));

@@ -32,7 +32,6 @@ impl GroupState {
             session: None,
             opened_by: from.node,
             unsettled_until_ms: 0,
-            ordered_topics: Box::default(),
             sn: None,
         };
         self.resume_sn(&open, is_foreign, &mut client);
@@ -49,7 +48,8 @@ impl GroupState {
         effects.openers.insert(from);
         let mut reply = OpenReply {
             epoch: self.last_epoch,
-            ordered_topics: self.inherit_ordered_topics(&open.client, &mut client),
+            ordered_topics: self.inherit_ordered_topics(&open.client, &client),
+            older_ordered_topics: self.ordered_topics.summary(&open.client),
             ..OpenReply::default()
         };
         if let Some(mut old) = self.remove(&open.client) {

@@ -3,11 +3,13 @@
 use flotte_proto::{OrderTopic, OrderTopicReply};
 
 use super::*;
+use crate::client_topics::{summary_contains, topic_hash};
 
 fn comes_too_late(rig: &mut Rig, epoch: u64, topic: u32) -> bool {
     let order = OrderTopic {
         client: "c".into(),
         topic,
+        shape: 0,
         epoch,
     };
     OrderTopicReply::decode(rig.run(A, Command::OrderTopic(order)).0)
@@ -28,31 +30,18 @@ fn a_report_is_late_once_the_client_has_connected_again() {
 
 #[test]
 fn other_clients_do_not_displace_the_topics_of_a_client() {
-    for expiry_s in [0, 60] {
-        let mut rig = Rig::default();
-        let mut epoch = rig.open(A, open(false, expiry_s)).epoch;
-        assert!(!comes_too_late(&mut rig, epoch, 4));
-        for others in [0..20_000, 20_000..40_000] {
-            others.for_each(|topic| rig.state.add_ordered_topic(b"other", topic));
-            rig.close(A, epoch, false);
-            let reply = rig.open(A, open(false, expiry_s));
-            assert_eq!(reply.ordered_topics, [4]);
-            epoch = reply.epoch;
-        }
+    let mut rig = Rig::default();
+    rig.state.ordered_topics.insert(b"c", b"dev/c/status");
+    for other in 0..20_000 {
+        let (id, topic) = (format!("{other}"), format!("dev/{other}/status"));
+        rig.state
+            .ordered_topics
+            .insert(id.as_bytes(), topic.as_bytes());
     }
-}
-
-#[test]
-fn topics_beyond_the_record_of_a_client_reach_its_next_connections() {
-    let (mut rig, topics) = (Rig::default(), Vec::from_iter(0..100));
-    let epoch = rig.open(A, open(true, 0)).epoch;
-    assert!(
-        !topics
-            .iter()
-            .any(|topic| comes_too_late(&mut rig, epoch, *topic))
-    );
     for _ in 0..2 {
-        assert_eq!(rig.open(A, open(true, 0)).ordered_topics, topics);
+        let older = rig.open(A, open(true, 0)).older_ordered_topics.unwrap();
+        assert!(summary_contains(&older, b"dev/c/status"));
+        assert!(!summary_contains(&older, b"dev/c/data"));
     }
 }
 

@@ -294,3 +294,14 @@ fn an_open_reports_whether_it_drops_a_delayed_will() {
     fire(&mut rig, back.epoch);
     assert_eq!(rig.wills(), ["gone again"]);
 }
+
+#[test]
+fn a_displaced_connection_gets_the_earlier_wills_until_the_next_one_stops_waiting() {
+    let mut rig = Rig::default();
+    let [first, second, third] =
+        ["first", "second", "third"].map(|topic| rig.open(A, returning(true, 0, topic, 0)).epoch);
+    rig.close(A, first, false);
+    assert_eq!(take(&mut rig, A, second, false), [("first".into(), false)]);
+    assert_eq!(take(&mut rig, A, third, true).len(), 2);
+    assert_eq!(take(&mut rig, A, second, false), []);
+}

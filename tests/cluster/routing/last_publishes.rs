@@ -1,0 +1,106 @@
+//! QoS 0 publishes that a node has not handled yet when their client connects again.
+
+use std::time::{Duration, Instant};
+
+use flotte_tests::broker::START_LIMIT;
+use flotte_tests::wire::prop;
+use flotte_tests::{
+    Client, Launch, Packet, Version, admin, block_on, connect, fresh, props, publish, will,
+};
+
+use crate::common::{on_shared, reconnect};
+
+/// A node drops the publishes if it stalls for longer.
+const QUICK: Duration = Duration::from_millis(250);
+
+/// Runs `round` until it has been quick enough ten times.
+async fn quick_rounds(round: impl AsyncFn(usize) -> bool) {
+    let (mut checked, end) = (0, Instant::now() + 4 * START_LIMIT);
+    while checked < 10 {
+        assert!(Instant::now() < end, "only {checked} rounds were quick");
+        checked += usize::from(round(checked).await);
+    }
+}
+
+#[test]
+fn a_publish_that_waits_for_the_previous_will_comes_between_the_wills() {
+    on_shared(async |cluster| {
+        quick_rounds(async |round| {
+            let (topic, mut devices) = (fresh("state"), Vec::new());
+            let mut reader = reconnect(cluster.mqtt(0), Version::V5, connect(fresh("r"))).await;
+            reader.subscribe(&topic, 1).await;
+            let hello = connect(&topic).will(will(&topic, "off").qos(1).retain());
+            for number in 0..3 {
+                let (node, began) = (cluster.mqtt(round * number % 3), Instant::now());
+                let mut device = reconnect(node, Version::V5, hello.clone()).await;
+                if began.elapsed() >= QUICK {
+                    return false;
+                }
+                device
+                    .send(publish(&topic).retain().payload(format!("on{number}")))
+                    .await;
+                devices.push(device);
+            }
+            for payload in ["on0", "off", "on1", "off", "on2"] {
+                reader.take(payload).await;
+            }
+            true
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_burst_arrives_whole_also_with_the_alias_of_a_dropped_publish() {
+    on_shared(async |cluster| {
+        quick_rounds(async |round| {
+            let topic = fresh("burst");
+            let mut reader = reconnect(cluster.mqtt(0), Version::V5, connect(fresh("r"))).await;
+            reader.subscribe(&topic, 0).await;
+            let mut first = reconnect(cluster.mqtt(1), Version::V5, connect(&topic)).await;
+            let alias = || props().u16(prop::TOPIC_ALIAS, 1);
+            // Reading pauses after each 64 of these.
+            let mut burst = publish(fresh("other"))
+                .retain()
+                .props(alias())
+                .encode(Version::V5)
+                .repeat(200);
+            burst.extend(publish(&topic).qos1(1).props(alias()).encode(Version::V5));
+            burst.extend(
+                publish("")
+                    .props(alias())
+                    .payload("last")
+                    .encode(Version::V5),
+            );
+            let began = Instant::now();
+            first.send(burst).await;
+            let _next = reconnect(cluster.mqtt(round % 3), Version::V5, connect(&topic)).await;
+            let is_quick = began.elapsed() < QUICK;
+            while is_quick && reader.recv_publish().await.payload() != b"last" {}
+            is_quick
+        })
+        .await;
+    });
+}
+
+#[test]
+fn publishes_beyond_the_rate_limit_are_dropped_and_counted() {
+    block_on(async {
+        let node = Launch::new("limited")
+            .env("FLOTTE_LIMITS__PUBLISH_RATE", 1)
+            .start();
+        let mut reader = reconnect(node.mqtt(), Version::V5, connect("r")).await;
+        reader.subscribe("t", 0).await;
+        let mut first = Client::connect(node.mqtt(), Version::V5, connect("c")).await;
+        first
+            .send(publish("t").encode(Version::V5).repeat(100))
+            .await;
+        reader.take("").await;
+        let _next = Client::connect(node.mqtt(), Version::V5, connect("c")).await;
+        first.expect_refused(&[0x8E]).await;
+        let lost = 99 - reader.collect_to_fence().await.len();
+        let counted = admin::metric(node.admin(), "flotte_publishes_abandoned_total");
+        assert!(lost > 0);
+        assert_eq!(counted, Some(lost as f64));
+    });
+}
