@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::watch;
+
+/// The longest pause between two looks at the routings of a publisher.
+const LOOK_MAX: Duration = Duration::from_millis(64);
 
 /// The unfinished routings of one incarnation. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -18,6 +22,7 @@ struct Numbers {
     next: u64,
     /// One for each message in flight, so the queues that hold the messages bound it.
     open: BTreeSet<u64>,
+    by_publisher: BTreeSet<(Bytes, u64)>,
 }
 
 /// One retained message on its way to the subscribers. Drop it when the message is enqueued everywhere, or given up.
@@ -25,6 +30,7 @@ struct Numbers {
 pub struct Routing {
     numbers: watch::Sender<Numbers>,
     number: u64,
+    publisher: Bytes,
 }
 
 impl Routings {
@@ -34,16 +40,43 @@ impl Routings {
     }
 
     /// Call it before the message is proposed.
-    pub fn begin(&self) -> Routing {
+    pub fn begin(&self, publisher: Bytes) -> Routing {
         let mut number = 0;
         self.numbers.send_if_modified(|numbers| {
             number = numbers.next;
             numbers.next += 1;
             numbers.open.insert(number);
+            numbers.by_publisher.insert((publisher.clone(), number));
             false
         });
         let numbers = self.numbers.clone();
-        Routing { numbers, number }
+        Routing {
+            numbers,
+            number,
+            publisher,
+        }
+    }
+
+    /// Resolves when the present routings of a publisher have ended. Returns `None` if it has none.
+    pub fn of(&self, publisher: &Bytes) -> Option<impl Future<Output = ()> + use<>> {
+        let numbers = self.numbers.clone();
+        let own = (publisher.clone(), 0)..(publisher.clone(), numbers.borrow().next);
+        let is_open = move || {
+            numbers
+                .borrow()
+                .by_publisher
+                .range(own.clone())
+                .next()
+                .is_some()
+        };
+        // A wake-up at each end would reach the waiters of all publishers.
+        is_open().then_some(async move {
+            let mut pause = Duration::from_millis(1);
+            while is_open() {
+                tokio::time::sleep(pause).await;
+                pause = LOOK_MAX.min(2 * pause);
+            }
+        })
     }
 
     /// Waits until the routings that have begun so far have ended, but at most `wait_max`.
@@ -60,6 +93,9 @@ impl Drop for Routing {
         self.numbers.send_if_modified(|numbers| {
             let was_first = numbers.open.first() == Some(&self.number);
             numbers.open.remove(&self.number);
+            numbers
+                .by_publisher
+                .remove(&(std::mem::take(&mut self.publisher), self.number));
             was_first
         });
     }
@@ -76,10 +112,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wait_covers_only_the_routings_before_it() {
         let routings = Routings::new(WAIT_MAX);
-        let (first, second) = (routings.begin(), routings.begin());
+        let (first, second) = (routings.begin("c".into()), routings.begin("c".into()));
         let mut wait = pin!(routings.wait());
         assert!(futures::poll!(&mut wait).is_pending());
-        let _later = routings.begin();
+        let _later = routings.begin("c".into());
         drop(second);
         assert!(futures::poll!(&mut wait).is_pending());
         drop(first);
@@ -89,7 +125,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_routing_does_not_block_forever() {
         let routings = Routings::new(WAIT_MAX);
-        let _stalled = routings.begin();
+        let _stalled = routings.begin("c".into());
         let waited = tokio::time::timeout(2 * WAIT_MAX, routings.wait()).await;
         assert!(waited.is_ok());
     }

@@ -56,6 +56,7 @@ pub use flotte_cluster_steps::membership::Survivor;
 pub use flotte_cluster_steps::refused::Refused;
 pub use flotte_cluster_store::StoreError;
 pub use flotte_cluster_store::recovery::{OldData, is_recovery_ordered};
+use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicName};
 use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
@@ -275,8 +276,20 @@ impl Cluster {
     }
 
     /// Announces a retained message that will be routed. Call it before [`Cluster::retain`]. Returns `None` unless the node is Up.
-    pub fn begin_routing(&self) -> Option<Arc<Routing>> {
-        Some(Arc::new(self.node.incarnation()?.routings.begin()))
+    pub fn begin_routing(&self, publisher: &ClientId) -> Option<Arc<Routing>> {
+        Some(Arc::new(
+            self.node
+                .incarnation()?
+                .routings
+                .begin(publisher.as_bytes().clone()),
+        ))
+    }
+
+    /// Resolves when all subscribers have the retained messages of a client. Returns `None` if none is on its way.
+    pub fn routings_of(&self, client: &ClientId) -> Option<BoxFuture<'static, ()>> {
+        Some(Box::pin(
+            self.node.incarnation()?.routings.of(client.as_bytes())?,
+        ))
     }
 
     /// Waits until the Up nodes have enqueued all that they retained up to a meta index, which this node has applied. Concurrent

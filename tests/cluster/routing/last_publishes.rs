@@ -1,11 +1,11 @@
-//! QoS 0 publishes that a node has not handled yet when their client connects again.
+//! QoS 0 publishes that a node has not finished when their connection ends.
 
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Client, Launch, Packet, Version, admin, block_on, connect, fresh, props, publish, will,
+    Client, Cluster, Launch, Packet, Version, admin, block_on, connect, fresh, props, publish, will,
 };
 
 use crate::common::{on_shared, reconnect};
@@ -102,5 +102,37 @@ fn publishes_beyond_the_rate_limit_are_dropped_and_counted() {
         let counted = admin::metric(node.admin(), "flotte_publishes_abandoned_total");
         assert!(lost > 0);
         assert_eq!(counted, Some(lost as f64));
+    });
+}
+
+#[test]
+fn a_will_waits_for_the_retained_message_on_a_stalled_link() {
+    block_on(async {
+        let cluster = Cluster::start_steady();
+        let (here, hung) = (cluster.leader(), cluster.follower());
+        let open = async |node, hello| reconnect(cluster.mqtt(node), Version::V5, hello).await;
+        let mut witness = open(here, connect("witness")).await;
+        witness.subscribe("#", 0).await;
+        let mut reader = open(hung, connect("reader")).await;
+        reader.subscribe("plain", 0).await;
+        reader.subscribe("$share/s/shared", 0).await;
+        let mut devices = Vec::new();
+        // The hung node leads the groups of some.
+        for topic in ["plain", "shared"].repeat(4) {
+            devices.push((
+                topic,
+                open(here, connect(fresh("d")).will(will(topic, "off").retain())).await,
+            ));
+        }
+        cluster.nodes[hung].pause();
+        for (topic, device) in &mut devices {
+            device.send(publish(*topic).retain().payload("on")).await;
+            witness.take("on").await;
+        }
+        let began = Instant::now();
+        drop(devices);
+        witness.take("off").await;
+        assert!(began.elapsed() >= Duration::from_secs(2));
+        cluster.nodes[hung].resume();
     });
 }

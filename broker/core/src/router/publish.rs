@@ -119,6 +119,13 @@ impl Router {
             }
             if let Some((pushed, node)) = self.publish_to_share(message, share, completion) {
                 outcome.note(pushed, node);
+                if let Some(routing) = message.routing.clone() {
+                    self.push(
+                        node,
+                        marker_behind(message),
+                        Some(RetainedWaiter::of(routing, None)),
+                    );
+                }
             }
         }
         outcome
@@ -131,14 +138,7 @@ impl Router {
         matched.is_stored(QoS::AtLeastOnce).then_some(())?;
         let (task, flushed) = oneshot::channel();
         let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
-        // It has no receiver.
-        let empty = Forward {
-            payload: Bytes::new(),
-            all: false,
-            origin: None,
-            trace: None,
-            ..message.forward(now_ms())
-        };
+        let empty = marker_behind(message);
         let members = matched.shares.iter().flat_map(|share| &share.members);
         let nodes = members
             .map(|(node, _)| node)
@@ -269,6 +269,17 @@ impl PublishOutcome {
         if let Pushed::Full(class) = pushed {
             self.full = Some(Full::Link(node, class));
         }
+    }
+}
+
+/// An empty message without a receiver. Its acknowledgement shows that a node has the earlier ones of this publisher and topic.
+fn marker_behind(message: &Outgoing) -> Forward {
+    Forward {
+        payload: Bytes::new(),
+        all: false,
+        origin: None,
+        trace: None,
+        ..message.forward(now_ms())
     }
 }
 

@@ -13,7 +13,7 @@ use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version, codec};
 use flotte_transport::LayerError;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::{Instrument as _, debug};
@@ -121,24 +121,33 @@ impl Connection {
     fn hand_over(&self, routed: Option<Orphans>) {
         let is_recent = self.worker.wheel.now_ms() < self.last_read_ms + IN_FLIGHT_MS;
         let has_ordered_qos0 = self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
-        if routed.is_some() || is_recent && has_ordered_qos0 {
+        if routed.is_some() || is_recent && has_ordered_qos0 || self.routings().is_some() {
             let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
             cluster.hand_over(client.clone(), self.enqueued(routed));
         }
     }
 
-    /// Resolves when the session groups have the publishes of this connection, or do not answer.
+    /// The client's retained messages on their way. Its will may come from another node, and must not pass them (P6).
+    fn routings(&self) -> Option<BoxFuture<'static, ()>> {
+        self.worker
+            .shared
+            .cluster()
+            .routings_of(&self.session.client)
+    }
+
+    /// Resolves when the session groups have the publishes of this connection, and all nodes its retained messages.
     fn enqueued(&self, routed: Option<Orphans>) -> BoxFuture<'static, ()> {
         let (cluster, client) = (
             self.worker.shared.cluster().clone(),
             self.session.client.clone(),
         );
-        let mut groups = self.unflushed();
+        let (mut groups, routings) = (self.unflushed(), self.routings());
         Box::pin(async move {
             if let Some(routed) = routed {
                 groups.add(routed.await);
             }
             let _ = groups.flush(cluster, client).await;
+            OptionFuture::from(routings).await;
         })
     }
 
@@ -179,7 +188,9 @@ impl Connection {
         // A group stores no QoS 2 publish for a session that has ended.
         let ends_stored = expiry_s == Some(0) && self.session.is_durable();
         let is_in_flight = routed.is_some() || !is_settled && !self.unflushed().is_empty();
-        if !(may_fire && is_in_flight || ends_stored && routed.is_some()) {
+        if !(may_fire && (is_in_flight || self.routings().is_some())
+            || ends_stored && routed.is_some())
+        {
             return Some(shared.commit_close(close));
         }
         Some(shared.commit_close_behind(self.enqueued(routed), close))

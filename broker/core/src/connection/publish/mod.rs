@@ -221,7 +221,11 @@ impl Connection {
     ) {
         let mut message = message.compact();
         if message.retain {
-            message.routing = self.worker.shared.cluster().begin_routing();
+            message.routing = self
+                .worker
+                .shared
+                .cluster()
+                .begin_routing(&message.publisher);
         }
         let refusal = refusal_of_retain(self.version, ticket);
         let command = message.retain.then(|| retain_command(&message, refusal));
