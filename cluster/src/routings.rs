@@ -1,9 +1,10 @@
 //! Tracks the retained messages of this node from their proposal until they are enqueued for all subscribers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotte_mqtt::QoS;
 use tokio::sync::watch;
 
 /// The longest pause between two looks at the routings of a publisher.
@@ -22,7 +23,7 @@ struct Numbers {
     next: u64,
     /// One for each message in flight, so the queues that hold the messages bound it.
     open: BTreeSet<u64>,
-    by_publisher: BTreeSet<(Bytes, u64)>,
+    by_publisher: BTreeMap<(Bytes, u64), QoS>,
 }
 
 /// One retained message on its way to the subscribers. Drop it when the message is enqueued everywhere, or given up.
@@ -40,13 +41,15 @@ impl Routings {
     }
 
     /// Call it before the message is proposed.
-    pub fn begin(&self, publisher: Bytes) -> Routing {
+    pub fn begin(&self, publisher: Bytes, qos: QoS) -> Routing {
         let mut number = 0;
         self.numbers.send_if_modified(|numbers| {
             number = numbers.next;
             numbers.next += 1;
             numbers.open.insert(number);
-            numbers.by_publisher.insert((publisher.clone(), number));
+            numbers
+                .by_publisher
+                .insert((publisher.clone(), number), qos);
             false
         });
         let numbers = self.numbers.clone();
@@ -55,6 +58,14 @@ impl Routings {
             number,
             publisher,
         }
+    }
+
+    pub fn has_qos0(&self, publisher: &Bytes) -> bool {
+        let numbers = self.numbers.borrow();
+        let mut own = numbers
+            .by_publisher
+            .range((publisher.clone(), 0)..(publisher.clone(), u64::MAX));
+        own.any(|(_, qos)| *qos == QoS::AtMostOnce)
     }
 
     /// Resolves when the present routings of a publisher have ended. Returns `None` if it has none.
@@ -112,10 +123,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wait_covers_only_the_routings_before_it() {
         let routings = Routings::new(WAIT_MAX);
-        let (first, second) = (routings.begin("c".into()), routings.begin("c".into()));
+        let (first, second) = (
+            routings.begin("c".into(), QoS::AtMostOnce),
+            routings.begin("c".into(), QoS::AtMostOnce),
+        );
         let mut wait = pin!(routings.wait());
         assert!(futures::poll!(&mut wait).is_pending());
-        let _later = routings.begin("c".into());
+        let _later = routings.begin("c".into(), QoS::AtMostOnce);
         drop(second);
         assert!(futures::poll!(&mut wait).is_pending());
         drop(first);
@@ -125,7 +139,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_routing_does_not_block_forever() {
         let routings = Routings::new(WAIT_MAX);
-        let _stalled = routings.begin("c".into());
+        let _stalled = routings.begin("c".into(), QoS::AtMostOnce);
         let waited = tokio::time::timeout(2 * WAIT_MAX, routings.wait()).await;
         assert!(waited.is_ok());
     }

@@ -108,7 +108,9 @@ async fn route(
 ) -> Option<AllEnqueued> {
     let mut outcome = ("published", "was published");
     if message.retain {
-        message.routing = shared.cluster().begin_routing(&message.publisher);
+        message.routing = shared
+            .cluster()
+            .begin_routing(&message.publisher, message.qos);
         let retain = Retain {
             ended_index,
             ended_ms,

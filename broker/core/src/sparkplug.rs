@@ -60,7 +60,7 @@ pub(crate) fn record(
         false => death(original, death_topic.clone(), bd_seq),
     };
     if kind.is_birth() {
-        message.routing = cluster.begin_routing(&message.publisher);
+        message.routing = cluster.begin_routing(&message.publisher, message.qos);
     }
     let retain = Retain {
         // A will may be published twice. Its key works for one command only, and a retained will needs it for itself.

@@ -56,8 +56,8 @@ pub use flotte_cluster_steps::membership::Survivor;
 pub use flotte_cluster_steps::refused::Refused;
 pub use flotte_cluster_store::StoreError;
 pub use flotte_cluster_store::recovery::{OldData, is_recovery_ordered};
-use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicName};
+use flotte_mqtt::{ClientId, QoS};
 use flotte_proto::{Forward, Retain, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
@@ -276,13 +276,19 @@ impl Cluster {
     }
 
     /// Announces a retained message that will be routed. Call it before [`Cluster::retain`]. Returns `None` unless the node is Up.
-    pub fn begin_routing(&self, publisher: &ClientId) -> Option<Arc<Routing>> {
+    pub fn begin_routing(&self, publisher: &ClientId, qos: QoS) -> Option<Arc<Routing>> {
         Some(Arc::new(
             self.node
                 .incarnation()?
                 .routings
-                .begin(publisher.as_bytes().clone()),
+                .begin(publisher.as_bytes().clone(), qos),
         ))
+    }
+
+    /// Tells whether a retained QoS 0 message of a client is on its way.
+    pub fn is_routing_qos0(&self, client: &ClientId) -> bool {
+        let incarnation = self.node.incarnation();
+        incarnation.is_some_and(|one| one.routings.has_qos0(client.as_bytes()))
     }
 
     /// Resolves when all subscribers have the retained messages of a client. Returns `None` if none is on its way.

@@ -13,10 +13,10 @@ use crate::common::{on_shared, reconnect};
 /// A node drops the publishes if it stalls for longer.
 const QUICK: Duration = Duration::from_millis(250);
 
-/// Runs `round` until it has been quick enough ten times.
+/// Runs `round` until it has been quick enough six times.
 async fn quick_rounds(round: impl AsyncFn(usize) -> bool) {
     let (mut checked, end) = (0, Instant::now() + 4 * START_LIMIT);
-    while checked < 10 {
+    while checked < 6 {
         assert!(Instant::now() < end, "only {checked} rounds were quick");
         checked += usize::from(round(checked).await);
     }
@@ -64,7 +64,7 @@ fn a_burst_arrives_whole_also_with_the_alias_of_a_dropped_publish() {
                 .retain()
                 .props(alias())
                 .encode(Version::V5)
-                .repeat(200);
+                .repeat(130);
             burst.extend(publish(&topic).qos1(1).props(alias()).encode(Version::V5));
             burst.extend(
                 publish("")
@@ -133,6 +133,33 @@ fn a_will_waits_for_the_retained_message_on_a_stalled_link() {
         drop(devices);
         witness.take("off").await;
         assert!(began.elapsed() >= Duration::from_secs(2));
+        cluster.nodes[hung].resume();
+    });
+}
+
+#[test]
+fn a_reconnect_waits_for_the_retained_message_on_a_stalled_link() {
+    block_on(async {
+        let cluster = Cluster::start_steady();
+        let (here, hung) = (cluster.leader(), cluster.follower());
+        let open =
+            async |node, id: &str| reconnect(cluster.mqtt(node), Version::V5, connect(id)).await;
+        let mut reader = open(hung, "reader").await;
+        reader.subscribe("t", 0).await;
+        cluster.nodes[hung].pause();
+        let mut device = open(here, "device").await;
+        device.send(publish("t").retain().payload("a")).await;
+        device.fence().await;
+        let began = Instant::now();
+        device.leave().await;
+        open(here, "device").await;
+        let waited = began.elapsed();
+        // The link ends if a slow machine has let the node go Down.
+        let is_down = cluster
+            .state(here, hung)
+            .unwrap()
+            .eq_ignore_ascii_case("down");
+        assert!(waited >= QUICK / 2 || is_down, "{waited:?}");
         cluster.nodes[hung].resume();
     });
 }

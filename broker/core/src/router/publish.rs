@@ -119,12 +119,13 @@ impl Router {
             }
             if let Some((pushed, node)) = self.publish_to_share(message, share, completion) {
                 outcome.note(pushed, node);
-                if let Some(routing) = message.routing.clone() {
-                    self.push(
-                        node,
-                        marker_behind(message),
-                        Some(RetainedWaiter::of(routing, None)),
-                    );
+                // A member's QoS 0 copy gets no acknowledgement, which would end the routing.
+                if let Some(routing) = &message.routing
+                    && message.qos == QoS::AtMostOnce
+                    && pushed != Pushed::Dropped
+                {
+                    let waiter = RetainedWaiter::of(Arc::clone(routing), None);
+                    outcome.note(self.push(node, marker_behind(message), Some(waiter)), node);
                 }
             }
         }
@@ -276,6 +277,7 @@ impl PublishOutcome {
 fn marker_behind(message: &Outgoing) -> Forward {
     Forward {
         payload: Bytes::new(),
+        properties: Bytes::new(),
         all: false,
         origin: None,
         trace: None,

@@ -170,7 +170,7 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
         stored.map_err(|_| Failure::Interrupted)?;
     }
     if message.retain {
-        message.routing = cluster.begin_routing(&message.publisher);
+        message.routing = cluster.begin_routing(&message.publisher, message.qos);
         let (index, stored) = retain(shared, &message).await?;
         message.handle_retained(index, stored);
     }

@@ -93,6 +93,7 @@ impl Connection {
             self.session.set_outlives_connection(expiry > 0);
         }
         let is_settled = self.waiting.is_empty()
+            && !shared.cluster().is_routing_qos0(&self.session.client)
             && self.session.inbound().lock().is_settled()
             && !self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
         let routed = self.leave_waiting(&end);
@@ -184,13 +185,13 @@ impl Connection {
             ended_index: 0,
             ended_ms: 0,
         };
-        let may_fire = !discard_will && will_after_s.is_none() && *end != End::TakenOver;
+        let may_fire = !discard_will && will_after_s.is_none();
         // A group stores no QoS 2 publish for a session that has ended.
         let ends_stored = expiry_s == Some(0) && self.session.is_durable();
         let is_in_flight = routed.is_some() || !is_settled && !self.unflushed().is_empty();
-        if !(may_fire && (is_in_flight || self.routings().is_some())
-            || ends_stored && routed.is_some())
-        {
+        let could_pass =
+            is_in_flight && *end != End::TakenOver || !is_settled && self.routings().is_some();
+        if !(may_fire && could_pass || ends_stored && routed.is_some()) {
             return Some(shared.commit_close(close));
         }
         Some(shared.commit_close_behind(self.enqueued(routed), close))

@@ -225,7 +225,7 @@ impl Connection {
                 .worker
                 .shared
                 .cluster()
-                .begin_routing(&message.publisher);
+                .begin_routing(&message.publisher, message.qos);
         }
         let refusal = refusal_of_retain(self.version, ticket);
         let command = message.retain.then(|| retain_command(&message, refusal));

@@ -109,6 +109,7 @@ impl Router {
             chosen = None;
         }
         let pick = Pick::new(self, message, share, completion);
+        pick.routing.lock().clone_from(&message.routing);
         match chosen {
             Some(node) => Some((self.forward_pick(&pick, node, tried, Round::First), node)),
             None => self.advance(&pick, tried, Round::First),

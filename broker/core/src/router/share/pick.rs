@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use flotte_cluster::handle::{Progress, slot_of_publisher};
+use flotte_cluster::handle::{Progress, Routing, slot_of_publisher};
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::link::SizeClass;
@@ -33,6 +33,8 @@ pub(super) struct Pick {
     completion: Mutex<Option<Arc<Completion>>>,
     /// Makes another node keep the message until this node has enqueued it.
     guard: Mutex<Option<InflightGuard>>,
+    /// Held until a member has the retained message.
+    pub(super) routing: Mutex<Option<Arc<Routing>>>,
     /// The message was taken from another member, whose copy is not yet counted in the metrics.
     moved: AtomicBool,
     /// A destination has taken the message once, so its publisher may have an acknowledgement.
@@ -92,6 +94,7 @@ impl Pick {
             message,
             completion: Mutex::default(),
             guard: Mutex::new(guard),
+            routing: Mutex::default(),
             holder,
             moved: AtomicBool::new(holder.is_some()),
             was_taken: AtomicBool::new(false),
@@ -151,7 +154,8 @@ impl Pick {
         // Dropped outside of the locks.
         let guard = self.guard.lock().take();
         let completion = self.completion.lock().take();
-        drop(guard);
+        let routing = self.routing.lock().take();
+        drop((guard, routing));
         if let Some(completion) = completion {
             completion.done();
         }
