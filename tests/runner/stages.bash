@@ -21,6 +21,11 @@ prefer_memory() {
     ((free_bytes < 10 << 30)) || export TMPDIR=/dev/shm
 }
 
+# Gives this stage the lowest priority.
+use_idle_time() {
+    chrt --idle --pid 0 "$BASHPID" || renice 19 "$BASHPID" || true
+}
+
 stage_build() {
     CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=80 build
 }
@@ -50,7 +55,7 @@ stage_unit() {
 
 # The simulation only computes, and reads no clock. So it takes the processor time that other stages leave, and no more.
 stage_simulation() {
-    chrt --idle --pid 0 "$BASHPID" || renice 19 "$BASHPID" || true
+    use_idle_time
     run_suite unit '^sim::' --test-threads "$(nproc)"
 }
 

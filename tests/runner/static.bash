@@ -16,12 +16,14 @@ stage_clippy() {
 # rustdoc needs the metadata of all crates. It reuses what `cargo clippy` has made, if it has the same wrapper, arguments and
 # features. `--examples` turns on the features of the tests.
 stage_rustdoc() {
+    use_idle_time
     RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
         RUSTDOC="$PWD/tests/runner/rustdoc" RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --lib --examples
 }
 
 # The client rumqttc and the fuzz targets, which are not in the workspace.
 stage_satellites() {
+    use_idle_time
     # shellcheck disable=SC2154 # tools.bash sets it
     export CARGO_TARGET_DIR="$target"
     cargo clippy --locked "${rumqttc[@]}" -- -D warnings
