@@ -1,4 +1,4 @@
-//! Tracks the retained messages of this node from their proposal until they are enqueued for all subscribers.
+//! Tracks messages of this node, such as the retained ones, from their proposal until they are enqueued for all subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +26,7 @@ struct Numbers {
     by_publisher: BTreeMap<(Bytes, u64), QoS>,
 }
 
-/// One retained message on its way to the subscribers. Drop it when the message is enqueued everywhere, or given up.
+/// One message on its way to the subscribers. Drop it when the message is enqueued everywhere, or given up.
 #[derive(Debug)]
 pub struct Routing {
     numbers: watch::Sender<Numbers>,

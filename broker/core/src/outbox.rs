@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotte_auth::acl::{OwnRules, Subject};
 use flotte_cluster::handle::{AllEnqueued, OutboxEntry, Wanted};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::wire::{MessageAuthor, OutboxKey, Retain, RetainResult};
+use flotte_cluster::wire::{MessageAuthor, Origin, OutboxKey, Retain, RetainResult};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
 use flotte_mqtt::session::Message;
@@ -35,7 +35,7 @@ pub async fn publish(
     wanted: Wanted,
 ) -> Option<AllEnqueued> {
     let (author, ended_index) = (entry.message.author.clone(), entry.message.ended_index);
-    let ended_ms = entry.message.ended_ms;
+    let (ended_ms, epoch) = (entry.message.ended_ms, entry.message.epoch);
     let Some(mut message) = outgoing(entry, key) else {
         warn!("cannot decode a will");
         return Some(done());
@@ -66,6 +66,11 @@ pub async fn publish(
             crate::sparkplug::store(&shared, &mut message).await.ok()?;
         }
     }
+    message.origin = (epoch > 0).then(|| Origin {
+        epoch,
+        will: true,
+        ..Origin::default()
+    });
     route(shared, message, ended_index, ended_ms, wanted).await
 }
 

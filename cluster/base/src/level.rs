@@ -91,6 +91,9 @@ impl FeatureLevel {
     /// A queued message has a hash slot, and a flag that keeps it in order at any QoS.
     pub const ORDERED_MESSAGES: FeatureLevel = FeatureLevel(10);
 
+    /// Retained wills, and messages that are acknowledged early, have fences of their own.
+    pub const SCOPED_FENCES: FeatureLevel = FeatureLevel(10);
+
     /// A retained outbox message keeps its version when it is repeated.
     pub const STABLE_VERSIONS: FeatureLevel = FeatureLevel(10);
 

@@ -5,12 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotte_mqtt::cow_map::CowMap;
-use flotte_proto::FenceRecord;
+use flotte_proto::{FenceRecord, Origin};
+use twox_hash::XxHash3_64;
 
 /// How long a fence lasts after its last renewal. By then the previous node has sent everything or is known to be gone.
 pub const FENCED_MS: u64 = 60_000;
 /// The most fences that one message frees. After the death of a node, the fences of all its clients end at about the same time.
 const FREED_MAX: usize = 100;
+/// These follow the client id in the keys of its other fences. No client id contains a 0.
+const EARLY: &[u8] = b"\0e";
+const WILL: &[u8] = b"\0w";
 
 /// The latest connection epoch of each publisher that has moved.
 #[derive(Debug, Default)]
@@ -37,6 +41,47 @@ struct Fence {
 }
 
 impl Fences {
+    /// Returns `false` if a message arrives too late. `retained` is its topic, if it is retained or a will.
+    pub fn admit_message(
+        &mut self,
+        publisher: &[u8],
+        origin: Origin,
+        retained: Option<&[u8]>,
+        now_ms: u64,
+    ) -> bool {
+        self.admit_origin(publisher, origin, now_ms)
+            && retained.is_none_or(|topic| self.admit_retained(publisher, origin, topic, now_ms))
+    }
+
+    /// Returns `false` if a newer connection has overtaken the message. Nobody would repeat a will, so it always passes.
+    pub fn admit_origin(&mut self, publisher: &[u8], origin: Origin, now_ms: u64) -> bool {
+        if origin.will || self.is_empty() && !origin.overtakes {
+            return true;
+        }
+        let is_in_time = self.admit(publisher, origin.epoch, origin.overtakes, now_ms);
+        if !origin.early {
+            return is_in_time;
+        }
+        let key = [publisher, EARLY].concat();
+        self.admit(&key, origin.epoch, origin.overtakes_early, now_ms)
+    }
+
+    /// Returns `false` if a retained message would follow the will of its connection on the same topic.
+    pub fn admit_retained(
+        &mut self,
+        publisher: &[u8],
+        origin: Origin,
+        topic: &[u8],
+        now_ms: u64,
+    ) -> bool {
+        if origin.early || self.is_empty() && !origin.will {
+            return true;
+        }
+        let key = [publisher, WILL, &XxHash3_64::oneshot(topic).to_be_bytes()].concat();
+        let epoch = origin.epoch.saturating_add(origin.will.into());
+        self.admit(&key, epoch, origin.will, now_ms) || origin.will
+    }
+
     /// Returns `false` if a message is from a previous connection of the publisher and arrives too late. `overtakes` means that
     /// messages of previous connections may still follow this message. It sets or renews the fence.
     pub fn admit(&mut self, publisher: &[u8], epoch: u64, overtakes: bool, now_ms: u64) -> bool {
@@ -166,5 +211,39 @@ mod tests {
             .for_each(|record| restored.restore(&record));
         assert!(!restored.admit(b"p", 3, false, 1) && !restored.admit(b"a", 6, false, 1));
         assert!(restored.admit(b"p", 3, false, FENCED_MS));
+    }
+
+    fn origin(epoch: u64, flags: &str) -> Origin {
+        Origin {
+            epoch,
+            overtakes: flags.contains("overtakes"),
+            will: flags.contains("will"),
+            early: flags.contains("early"),
+            overtakes_early: flags.contains("waited"),
+        }
+    }
+
+    #[test]
+    fn a_will_fences_only_the_retained_messages_of_its_connection_and_topic() {
+        let mut fences = Fences::default();
+        let mut admit = |origin, topic: Option<&str>| {
+            fences.admit_message(b"p", origin, topic.map(str::as_bytes), 0)
+        };
+        assert!(admit(origin(4, "will"), Some("t")) && admit(origin(2, "will"), Some("t")));
+        assert!(!admit(origin(4, ""), Some("t")));
+        assert!(admit(origin(4, ""), Some("other")) && admit(origin(4, ""), None));
+        assert!(admit(origin(4, "early"), Some("t")));
+        assert!(admit(origin(5, "overtakes"), Some("t")));
+        assert!(admit(origin(4, "will"), Some("t")));
+    }
+
+    #[test]
+    fn only_an_early_message_overtakes_an_early_message() {
+        let mut fences = Fences::default();
+        let mut admit = |origin| fences.admit_message(b"p", origin, None, 0);
+        assert!(admit(origin(5, "overtakes")) && admit(origin(5, "early overtakes")));
+        assert!(admit(origin(4, "early")));
+        assert!(admit(origin(6, "early overtakes waited")));
+        assert!(!admit(origin(5, "early")) && !admit(origin(5, "")));
     }
 }

@@ -99,7 +99,8 @@ impl Cluster {
         }
         self.release(reserved, index, attempt.open.user.as_deref());
         let open = attempt.open;
-        self.await_previous(&incarnation, &open.client, kicked.clone(), &reply)
+        let is_handed_over = self
+            .await_previous(&incarnation, &open.client, kicked.clone(), &reply)
             .await;
         let durable = match reply.durable {
             true => {
@@ -120,21 +121,22 @@ impl Cluster {
             session_present: reply.session_present,
             incarnation: incarnation.me.incarnation,
             drops_will: reply.drops_will,
-            overtakes: reply.overtakes,
+            overtakes: reply.overtakes || open.queue.is_some() && !is_handed_over,
             ordered_topics: reply.ordered_topics,
             older_ordered_topics: reply.older_ordered_topics,
             durable,
         })
     }
 
-    /// Waits until the previous connection of a client is closed, and has [handed over](Cluster::hand_over).
+    /// Waits until the previous connection of a client is closed, and has [handed over](Cluster::hand_over). Returns `false` if this
+    /// node knows that it has not.
     async fn await_previous(
         &self,
         incarnation: &Incarnation,
         client: &Bytes,
         kicked: Option<Kicked>,
         reply: &OpenReply,
-    ) {
+    ) -> bool {
         // The kick of a closed connection only waits.
         let kick_closed = || {
             let node = NodeId(NonZeroU64::new(reply.unsettled_at)?.get());
@@ -148,9 +150,11 @@ impl Cluster {
                 session: false,
             }))
         };
-        if let Some(kicked) = kicked.or_else(kick_closed) {
-            let _ = tokio::time::timeout(KICK_WAIT, kicked).await;
-        }
+        let Some(kicked) = kicked.or_else(kick_closed) else {
+            return true;
+        };
+        tokio::time::timeout(KICK_WAIT, kicked).await.is_ok()
+            && incarnation.kicks.handovers.is_finished(client)
     }
 
     /// Call this before [`Cluster::close`]. If the client connects again at once, its CONNACK waits for `enqueued`.

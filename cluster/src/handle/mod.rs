@@ -7,6 +7,7 @@ mod bans;
 mod checks;
 mod clients;
 mod devices;
+mod early_acks;
 mod enqueuing;
 mod lanes;
 mod logins;

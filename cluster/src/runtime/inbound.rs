@@ -222,12 +222,15 @@ async fn kick(node: Arc<Node>, request: KickRequest) -> Body {
     let Some(kick) = request.kick else {
         return error("a kick without its order");
     };
+    let mut answer = KickResponse::default();
     if let Some(incarnation) = node.incarnation()
         && incarnation.me == target(&kick)
     {
         incarnation.kicks.execute(&kick).await;
+        answer.stuck = incarnation.stuck.of(&kick.client).is_some();
+        answer.uncommitted = incarnation.uncommitted.of(&kick.client).is_some();
     }
-    Body::KickResponse(KickResponse {})
+    Body::KickResponse(answer)
 }
 
 async fn read_index(node: Arc<Node>, request: ReadIndexRequest) -> Body {

@@ -939,6 +939,15 @@ pub struct Origin {
     /// Messages from the client's previous connections may still be in flight. From now on they are rejected.
     #[prost(bool, tag = "2")]
     pub overtakes: bool,
+    /// Since level 10: the message is the retained will of this connection. Its retained messages on the topic are rejected from now on.
+    #[prost(bool, tag = "3")]
+    pub will: bool,
+    /// Since level 10: the message was acknowledged before this commit. Only another such message can overtake it.
+    #[prost(bool, tag = "4")]
+    pub early: bool,
+    /// With `early`: no node that is Up has early messages of previous connections. From now on they are rejected.
+    #[prost(bool, tag = "5")]
+    pub overtakes_early: bool,
 }
 /// A part of a retained payload that is too large for one command. Received parts are dropped when the incarnation of the
 /// proposing node ends. Retain turns them into the payload of a message. The reply is RetainReply.
@@ -1727,6 +1736,9 @@ pub struct OutboxMessage {
     /// The same moment in the state time of the meta group, for a will on a device topic. 0 = before the cluster had patterns.
     #[prost(uint64, tag = "60")]
     pub ended_ms: u64,
+    /// Since level 10, for a retained will that has fired: the epoch of its connection.
+    #[prost(uint64, tag = "9")]
+    pub epoch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageAuthor {
@@ -3854,7 +3866,14 @@ pub struct KickRequest {
     pub kick: ::core::option::Option<Kick>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KickResponse {}
+pub struct KickResponse {
+    /// Messages that this node has acknowledged early to the client are not committed yet.
+    #[prost(bool, tag = "1")]
+    pub uncommitted: bool,
+    /// Some of them are so late that the caller should not wait.
+    #[prost(bool, tag = "2")]
+    pub stuck: bool,
+}
 /// Asks for the node's client count. With `shed`, the node redirects the clients above `keep` to the nodes in `to`, rate-limited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {

@@ -2,8 +2,10 @@
 
 mod clocks;
 mod damaged_replica;
+mod early_acks;
 mod full_disk;
 mod interruptions;
+mod late_retained;
 pub mod lost_group;
 mod minority;
 pub mod partitions;

@@ -4,7 +4,7 @@ use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
-use flotte_tests::{Cluster, Version, admin, block_on, connect, props, publish};
+use flotte_tests::{Cluster, Launch, Version, admin, block_on, connect, props, publish};
 
 use super::lost_group::{GROUPS, homes, id_in};
 use crate::common::reconnect;
@@ -34,18 +34,14 @@ fn a_late_qos_0_message_that_would_follow_a_newer_one_is_dropped_and_counted() {
 }
 
 async fn change_qos(stall: Stall) {
-    let cluster = Cluster::start_with(|launch| {
-        steady(launch.device_topics("own/{client}"))
-            .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
-            .env("FLOTTE_CLUSTER__SESSION_GROUPS", GROUPS)
-    });
-    let (here, hung) = (cluster.leader(), cluster.follower());
-    let other = (0..3).find(|node| ![here, hung].contains(node)).unwrap();
-    let [working, stalled] = until_blocking(START_LIMIT, "a group at each node", || {
-        let homes = homes(&cluster)?;
-        let at = |node| Some(homes.iter().find(|(_, home)| *home == node)?.0);
-        Some([at(here)?, at(hung)?])
-    });
+    let Stallable {
+        cluster,
+        here,
+        hung,
+        other,
+        working,
+        stalled,
+    } = stallable(|launch| launch.device_topics("own/{client}"));
     let (id, owner) = match stall {
         Stall::GroupOfClient => (id_in(stalled), id_in(working)),
         _ => (id_in(working), id_in(stalled)),
@@ -104,5 +100,38 @@ async fn change_qos(stall: Stall) {
     reader.acknowledge(&busy).await;
     for payload in expected.into_iter().chain(["end"]) {
         reader.take(payload).await;
+    }
+}
+
+/// Each session group has one replica: `working` at the meta leader `here`, and `stalled` at `hung`.
+pub struct Stallable {
+    pub cluster: Cluster,
+    pub here: usize,
+    pub hung: usize,
+    pub other: usize,
+    pub working: u32,
+    pub stalled: u32,
+}
+
+pub fn stallable(adjust: impl Fn(Launch) -> Launch) -> Stallable {
+    let cluster = Cluster::start_with(|launch| {
+        steady(adjust(launch))
+            .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
+            .env("FLOTTE_CLUSTER__SESSION_GROUPS", GROUPS)
+    });
+    let (here, hung) = (cluster.leader(), cluster.follower());
+    let other = (0..3).find(|node| ![here, hung].contains(node)).unwrap();
+    let [working, stalled] = until_blocking(START_LIMIT, "a group at each node", || {
+        let homes = homes(&cluster)?;
+        let at = |node| Some(homes.iter().find(|(_, home)| *home == node)?.0);
+        Some([at(here)?, at(hung)?])
+    });
+    Stallable {
+        cluster,
+        here,
+        hung,
+        other,
+        working,
+        stalled,
     }
 }

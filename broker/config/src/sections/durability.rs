@@ -31,6 +31,11 @@ section! {
 }
 
 impl Config {
+    /// Tells whether any topic has [`Ack::Local`].
+    pub fn has_local(&self) -> bool {
+        self.ack == Ack::Local || self.topic.iter().any(|one| one.ack == Ack::Local)
+    }
+
     /// The acknowledgement mode for messages to `topic`.
     pub fn ack_of(&self, topic: &TopicName) -> Ack {
         let mut special = self.topic.iter();

@@ -53,6 +53,7 @@ use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
 use events::label_of;
 use input::Input;
 use pacing::Pacing;
+use publish::early_acks::EarlyAcks;
 use publish::full_disk::DiskCheck;
 use publish::ordered::{FirstTopic, OrderedTopics};
 use publish::throttle::Throttle;
@@ -146,6 +147,8 @@ struct Rare {
     /// An ordered QoS 0 message has gone to one of them. No acknowledgement tells when it is there.
     has_ordered_qos0: bool,
     ordered_topics: Option<Box<OrderedTopics>>,
+    /// `None` if all acknowledgements wait for a majority.
+    early_acks: Option<Box<EarlyAcks>>,
     /// The state of the publish rate limits. `None` without limits.
     throttle: Option<Box<Throttle>>,
     /// Set while the client needs more than its smallest window.

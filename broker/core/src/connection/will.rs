@@ -63,6 +63,7 @@ pub(super) fn checked(
         author: None,
         ended_index: 0,
         ended_ms: 0,
+        epoch: 0,
     };
     let bytes = will.topic.len() + will.properties.len() + will.payload.len();
     if bytes > shared.config.session.will_max_bytes.as_usize() {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::link::SizeClass;
-use flotte_cluster::wire::{Enqueue, EnqueueReply};
+use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin};
 use flotte_config::durability::Ack;
 use flotte_mqtt::QoS;
 use flotte_otlp::Outcome;
@@ -24,6 +24,13 @@ pub enum DiskVerdict {
     Lacking,
     /// Only the group of the topic's owner is full. The message needs no room if that group has no subscriber for it.
     OwnerFull(GroupId),
+}
+
+/// How a message goes to the session groups. It differs from the other destinations if the message [is early](Router::is_early).
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ForGroups<'a> {
+    pub completion: Option<&'a Arc<Completion>>,
+    pub origin: Option<Origin>,
 }
 
 impl Matched {
@@ -75,19 +82,12 @@ impl Router {
         }
     }
 
-    /// Returns `completion` if the acknowledgement must wait for the session groups, and `None` otherwise.
-    pub(super) fn awaits_groups<'a>(
-        &self,
-        message: &Outgoing,
-        matched: &Matched,
-        completion: Option<&'a Arc<Completion>>,
-    ) -> Option<&'a Arc<Completion>> {
-        let completion = completion.filter(|_| matched.is_stored(message.route_qos()))?;
+    /// Tells whether a message is acknowledged before its session groups have committed it.
+    pub fn is_early(&self, message: &Outgoing, matched: &Matched) -> bool {
         // A message with a key always waits for all groups, because a group drops a message whose key is marked done.
-        let is_early =
-            message.dedup_key.is_none() && self.durability.ack_of(&message.topic) == Ack::Local;
-        Count::ACKED_EARLY.add(is_early.into());
-        (!is_early).then_some(completion)
+        message.dedup_key.is_none()
+            && matched.is_stored(message.route_qos())
+            && self.durability.ack_of(&message.topic) == Ack::Local
     }
 
     /// Hands a message to the groups with matching durable sessions. Returns the group and size class of a full queue, if any.
@@ -95,7 +95,7 @@ impl Router {
         &self,
         message: &Outgoing,
         matched: &Matched,
-        completion: Option<&Arc<Completion>>,
+        ForGroups { completion, origin }: ForGroups<'_>,
     ) -> Option<(GroupId, SizeClass)> {
         let is_reliable = message.route_qos() > QoS::AtMostOnce;
         let skipped = matched
@@ -119,7 +119,7 @@ impl Router {
             publisher: message.publisher.as_bytes().clone(),
             key: message.dedup_key,
             to: None,
-            origin: message.origin,
+            origin,
             assembled: None,
             share: Bytes::new(),
         };

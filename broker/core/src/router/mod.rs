@@ -22,7 +22,7 @@ mod subscriptions;
 
 use announce::Announcements;
 pub use completion::{AckTarget, Completion};
-pub use enqueue::DiskVerdict;
+pub use enqueue::{DiskVerdict, ForGroups};
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
 pub(crate) use order::count_abandoned;
 pub(crate) use outgoing::encode_properties;
@@ -105,6 +105,8 @@ pub struct Router {
     /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
+    /// The fences of retained wills. They are apart, so that only retained messages take this lock.
+    will_fences: Mutex<Fences>,
     /// See [`Router::order_topic`]. Unset until the first call.
     announced_topics: OnceLock<RwLock<OrderedTopics>>,
     /// Like `keys`, for members of shared subscriptions.
@@ -154,6 +156,7 @@ impl Router {
             keys: Mutex::default(),
             repeats: Repeats::default(),
             fences: Mutex::default(),
+            will_fences: Mutex::default(),
             has_fences: AtomicBool::new(false),
             announced_topics: OnceLock::new(),
             shared_keys: Mutex::default(),

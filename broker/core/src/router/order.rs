@@ -16,17 +16,21 @@ const FENCES_MAX: usize = 65_536;
 const ALL_TOPICS: u32 = 1;
 
 impl Router {
-    /// Tells whether this node has seen a message from a newer connection of the same publisher. Ask it before each
-    /// delivery: such a message is dropped, and must not be acknowledged.
+    /// Tells whether this node has seen a message from a newer connection of the same publisher, or the will that replaces this one.
+    /// Ask it before each delivery: such a message is dropped, and must not be acknowledged.
     pub fn is_overtaken(&self, message: &Outgoing) -> bool {
         let Some(origin) = message.origin else {
             return false;
         };
-        // Fast path: nearly always, no publisher is fenced.
-        if !origin.overtakes && !self.has_fences.load(Ordering::Relaxed) {
-            return false;
-        }
-        let is_overtaken = !self.pass_fence(message.publisher.as_bytes(), origin);
+        let publisher = message.publisher.as_bytes();
+        let follows_will = || {
+            let topic = message.topic.as_str().as_bytes();
+            !(self.will_fences.lock()).admit_retained(publisher, origin, topic, now_ms())
+        };
+        // Nearly always, no publisher is fenced.
+        let is_fenced = origin.overtakes || self.has_fences.load(Ordering::Relaxed);
+        let is_overtaken = is_fenced && !self.pass_fence(publisher, origin)
+            || (message.retain || origin.will) && follows_will();
         if is_overtaken {
             count_abandoned(1);
         }
@@ -52,7 +56,7 @@ impl Router {
             .insert_hashed(&order.client, order.topic, order.shape);
         let origin = Origin {
             epoch: order.epoch,
-            overtakes: false,
+            ..Origin::default()
         };
         let passes = |topic| self.pass_fence(&topic_fence(&order.client, topic), origin);
         passes(order.topic) && passes(ALL_TOPICS)
@@ -86,7 +90,7 @@ impl Router {
 
     fn pass_fence(&self, key: &[u8], origin: Origin) -> bool {
         let mut fences = self.fences.lock();
-        let is_admitted = fences.admit(key, origin.epoch, origin.overtakes, now_ms());
+        let is_admitted = fences.admit_origin(key, origin, now_ms());
         self.has_fences.store(!fences.is_empty(), Ordering::Relaxed);
         is_admitted
     }

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::completion::{AckTarget, Completion, RetainedWaiter};
 use super::matched::{Matched, leave_to_group};
 use super::subscriptions::Target;
-use super::{Outgoing, Router};
+use super::{ForGroups, Outgoing, Router};
 use crate::metrics::Count;
 use crate::session::{mark_dirty, now_ms};
 
@@ -50,7 +50,13 @@ impl Router {
         completion: Option<&Arc<Completion>>,
     ) -> PublishOutcome {
         let matched = self.matched(&message.topic, &message.publisher);
-        self.route(message, &matched, completion)
+        let is_early = completion.is_some() && self.is_early(message, &matched);
+        self.route_with(
+            message,
+            &matched,
+            completion,
+            is_early.then(ForGroups::default),
+        )
     }
 
     /// Routes a QoS 0 message of the node itself to the connected subscribers of all nodes.
@@ -71,6 +77,17 @@ impl Router {
         message: &Outgoing,
         matched: &Matched,
         completion: Option<&Arc<Completion>>,
+    ) -> PublishOutcome {
+        self.route_with(message, matched, completion, None)
+    }
+
+    /// Like [`Router::route`]. With `early`, `completion` does not wait for the session groups.
+    pub fn route_with(
+        self: &Arc<Self>,
+        message: &Outgoing,
+        matched: &Matched,
+        completion: Option<&Arc<Completion>>,
+        early: Option<ForGroups<'_>>,
     ) -> PublishOutcome {
         self.show(message, matched);
         let is_declined = message.skips_owner && matched.has_only_owner();
@@ -106,7 +123,9 @@ impl Router {
                 outcome.note(self.push(*node, forward.clone(), waiter), *node);
             }
         }
-        let for_groups = self.awaits_groups(message, matched, completion);
+        let origin = message.origin;
+        let early = early.inspect(|_| Count::ACKED_EARLY.add(1));
+        let for_groups = early.unwrap_or(ForGroups { completion, origin });
         if let Some((group, class)) = self.enqueue_in_groups(message, matched, for_groups) {
             outcome.full = Some(Full::Group(group, class));
         }

@@ -208,6 +208,7 @@ impl Session {
         Origin {
             epoch,
             overtakes: until_s != 0 && now_ms() / 1_000 < u64::from(until_s),
+            ..Origin::default()
         }
     }
 

@@ -50,6 +50,15 @@ impl Handovers {
         });
     }
 
+    /// Tells whether [`Handovers::finish`] has seen the end of all publishes of a client.
+    pub fn is_finished(&self, client: &[u8]) -> bool {
+        let items = self.items.lock().get(client).cloned().unwrap_or_default();
+        items
+            .iter()
+            .filter_map(WeakShared::upgrade)
+            .all(|item| item.peek().is_some())
+    }
+
     /// Waits for the publishes of a client. Gives up in time for the answer to a kick.
     pub async fn finish(&self, client: &[u8]) {
         let items = self.items.lock().get(client).cloned().unwrap_or_default();
@@ -74,6 +83,7 @@ mod tests {
         assert!(began.elapsed().is_zero());
         handovers.finish(b"c").await;
         assert!((KICK_WAIT / 2..KICK_WAIT).contains(&began.elapsed()));
+        assert!(!handovers.is_finished(b"c") && handovers.is_finished(b"other"));
         tokio::time::sleep(2 * KICK_WAIT).await;
         assert!(handovers.items.lock().is_empty());
     }

@@ -40,7 +40,7 @@ impl GroupState {
         };
         let held = owner.filter(reports);
         let held = held.map(|_| Held::unheard(old.epoch, self.time_ms));
-        self.fire(open.client.clone(), *will, held, effects);
+        self.fire(open.client.clone(), old.epoch, *will, held, effects);
         false
     }
 
@@ -55,7 +55,7 @@ impl GroupState {
         let is_overdue = will_due(old).is_some_and(|due| due <= self.time_ms);
         let fires = is_overdue && old.session.is_some() && old.will_after_s.is_none();
         if let Some(will) = old.will.take_if(|_| fires) {
-            self.fire(id.clone(), *will, None, effects);
+            self.fire(id.clone(), old.epoch, *will, None, effects);
         }
     }
 
@@ -74,10 +74,14 @@ impl GroupState {
     pub(super) fn fire(
         &mut self,
         client: Bytes,
-        will: OutboxMessage,
+        epoch: u64,
+        mut will: OutboxMessage,
         held: Option<Held>,
         effects: &mut Effects,
     ) {
+        if will.retain && self.sessions.level >= FeatureLevel::SCOPED_FENCES {
+            will.epoch = epoch;
+        }
         self.outbox.push(OutboxEntry {
             client,
             message: will,
@@ -100,7 +104,7 @@ impl GroupState {
         };
         client.will_after_s = None;
         if let Some(will) = client.will.take() {
-            self.fire(id.clone(), *will, None, effects);
+            self.fire(id.clone(), epoch, *will, None, effects);
         }
         self.keep(id.clone(), client);
     }

@@ -4,9 +4,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
-use flotte_proto::{
-    Origin, Retain, RetainBegin, RetainPart, RetainReply, RetainedMessage, retain_reply,
-};
+use flotte_proto::{Retain, RetainBegin, RetainPart, RetainReply, RetainedMessage, retain_reply};
 use prost::Message;
 
 use super::commands::parse_topic;
@@ -84,9 +82,8 @@ impl MetaState {
             return Ok(reply(retain_reply::Result::Moved));
         }
         let now = self.time_ms;
-        let is_late = |Origin { epoch, overtakes }| {
-            let fences = &mut self.fences;
-            !fences.admit(&message.publisher, epoch, overtakes, now)
+        let is_late = |origin| {
+            !(self.fences).admit_message(&message.publisher, origin, Some(&message.topic), now)
         };
         if retain.origin.is_some_and(is_late) {
             return Ok(reply(retain_reply::Result::Overtaken));

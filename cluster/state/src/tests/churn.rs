@@ -64,6 +64,9 @@ fn retain(rng: &mut StdRng) -> Retain {
         origin: Some(Origin {
             epoch: rng.random_range(1..4),
             overtakes: rng.random_bool(0.5),
+            will: rng.random_bool(0.2),
+            early: rng.random_bool(0.2),
+            overtakes_early: rng.random_bool(0.5),
         }),
         ..Default::default()
     }

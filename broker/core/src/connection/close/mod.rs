@@ -92,7 +92,9 @@ impl Connection {
         {
             self.session.set_outlives_connection(expiry > 0);
         }
-        let is_settled = self.waiting.is_empty()
+        let is_committed = self.leave_early_acks();
+        let is_settled = is_committed
+            && self.waiting.is_empty()
             && !shared.cluster().is_routing_qos0(&self.session.client)
             && self.session.inbound().lock().is_settled()
             && !self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);

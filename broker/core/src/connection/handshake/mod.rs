@@ -319,10 +319,14 @@ impl Arrival {
             return None;
         }
         counter!("flotte_connects_total", "result" => "accepted").increment(1);
+        let early_acks = super::EarlyAcks::new(&shared, admitted.will.as_ref());
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
         connection.waiting = WaitQueue::behind(opened.outbox);
         connection.inherit_order(&opened.ordered_topics, opened.older_ordered_topics);
+        if early_acks.is_some() {
+            connection.rare.get_or_insert_default().early_acks = early_acks;
+        }
         connection.resume_replays(replays);
         Some(connection)
     }

@@ -131,5 +131,6 @@ fn outbox_message_of(message: &Outgoing) -> OutboxMessage {
         author: None,
         ended_index: 0,
         ended_ms: 0,
+        epoch: 0,
     }
 }

@@ -2,6 +2,7 @@
 
 mod acks;
 mod durable_qos2;
+pub(super) mod early_acks;
 pub(super) mod full_disk;
 pub(super) mod ordered;
 pub(super) mod orphaned;
@@ -25,7 +26,7 @@ use super::events::{DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
 use super::worker::timers::Since;
 use super::{Connection, End};
 use crate::metrics::Count;
-use crate::router::{AckTarget, Completion, Full, Outgoing, refusal_of_retain, retain_command};
+use crate::router::{AckTarget, Completion, Outgoing, refusal_of_retain, retain_command};
 use crate::session::now_ms;
 use orphaned::Orphans;
 use unflushed::Unflushed;
@@ -99,12 +100,16 @@ impl Connection {
         if self.worker.shared.config.sparkplug.aware {
             self.store_sparkplug(&mut message);
         }
+        let previous = self.previous_early_acks(&message);
         if message.retain || message.qos == QoS::ExactlyOnce && self.session.is_durable() {
             self.commit(message, attempt, ticket);
-        } else if self.waiting.is_empty() {
+        } else if self.waiting.is_empty() && previous.is_none() {
             return self.route(message, ticket);
         } else {
             self.waiting.push(Waiting::new(message.compact(), ticket));
+        }
+        if let Some(previous) = previous {
+            self.waiting.delay_last(previous);
         }
         if ticket.is_some() {
             self.worker.shared.cluster().hurry_retained();
@@ -335,20 +340,10 @@ impl Connection {
             let span = std::mem::take(&mut span);
             Completion::of(publisher, message.dedup_key, attempt.clone(), span)
         });
-        let outcome = router.route(&message, &matched, completion.as_ref());
+        let early = ticket.and_then(|_| self.ack_early(&message, &matched));
+        let outcome = router.route_with(&message, &matched, completion.as_ref(), early);
         if let Some(full) = outcome.full {
-            let (cluster, patience) = (
-                self.worker.shared.cluster().clone(),
-                router.patience(message.qos),
-            );
-            self.wait_for_capacity(Box::pin(async move {
-                match full {
-                    Full::Link(link, class) => cluster.link_capacity(link, class).await,
-                    Full::Group(group, class) => {
-                        cluster.group_capacity(group, class, patience).await
-                    }
-                }
-            }));
+            self.wait_for_destination(full, message.qos);
         }
         match completion {
             // The connection has been taken over, and its kick is on the way.

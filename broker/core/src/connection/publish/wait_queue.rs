@@ -42,7 +42,7 @@ pub struct Waiting {
     pub(super) obstacle: Option<BoxFuture<'static, ()>>,
     /// Set by [`WaitQueue::report_order`].
     pub(super) is_reported: bool,
-    /// Set by [`WaitQueue::begin_order`].
+    /// Set by [`WaitQueue::begin_order`] and [`WaitQueue::delay_last`].
     pub(super) flush: Option<BoxFuture<'static, ()>>,
 }
 
@@ -256,6 +256,13 @@ impl WaitQueue {
 
     pub(in crate::connection) fn push(&mut self, waiting: Waiting) {
         self.0.get_or_insert_default().publishes.push_back(waiting);
+    }
+
+    /// Makes the newest publish wait for `flush`, after its commits.
+    pub(super) fn delay_last(&mut self, flush: BoxFuture<'static, ()>) {
+        if let Some(last) = self.0.as_mut().and_then(|queue| queue.publishes.back_mut()) {
+            last.flush = Some(flush);
+        }
     }
 
     /// Puts a publish back at the front, where it waits until `obstacle` resolves. Its commits are complete.

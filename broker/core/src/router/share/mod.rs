@@ -108,7 +108,7 @@ impl Router {
             tried.push(node);
             chosen = None;
         }
-        let pick = Pick::new(self, message, share, completion);
+        let pick = Pick::new(self, message.compact(), share, completion);
         pick.routing.lock().clone_from(&message.routing);
         match chosen {
             Some(node) => Some((self.forward_pick(&pick, node, tried, Round::First), node)),

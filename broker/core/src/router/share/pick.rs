@@ -19,7 +19,7 @@ use super::node_choice::{Round, Tried};
 use crate::metrics;
 use crate::router::completion::Completion;
 use crate::router::matched::{MatchedShare, Share};
-use crate::router::{Outgoing, Router};
+use crate::router::{ForGroups, Outgoing, Router};
 use crate::session::{flush_dirty, now_ms};
 
 /// A message in flight to one member.
@@ -44,15 +44,14 @@ pub(super) struct Pick {
 }
 
 impl Pick {
-    /// Creates a pick for a new publish. `completion` is notified once a member has the message.
+    /// Creates a pick for a new, [compact](Outgoing::compact) publish. `completion` is notified once a member has the message.
     pub(super) fn new(
         router: &Arc<Router>,
-        message: &Outgoing,
+        message: Outgoing,
         share: &Arc<Share>,
         completion: Option<&Arc<Completion>>,
     ) -> Arc<Self> {
-        let (message, share) = (message.compact(), Arc::clone(share));
-        let pick = Self::of(router, message, share, None, None);
+        let pick = Self::of(router, message, Arc::clone(share), None, None);
         if let Some(completion) = completion {
             pick.wait(completion);
         }
@@ -116,7 +115,10 @@ impl Pick {
     /// The publisher's connection, for fencing. A message that may have been acknowledged is never dropped as overtaken.
     pub(super) fn origin(&self) -> Option<Origin> {
         let was_taken = self.was_taken.load(Ordering::Acquire);
-        self.message.origin.filter(|_| !was_taken)
+        let is_rerouted = self.is_queue_gone.load(Ordering::Relaxed);
+        self.message
+            .origin
+            .filter(|origin| !(was_taken || origin.early && is_rerouted))
     }
 
     /// Reports that another part of a large message has reached its destination.
@@ -202,8 +204,10 @@ impl Router {
         message: &Outgoing,
         matched: &MatchedShare,
         group: GroupId,
-        completion: Option<&Arc<Completion>>,
+        ForGroups { completion, origin }: ForGroups<'_>,
     ) -> Option<SizeClass> {
+        let mut message = message.compact();
+        message.origin = origin;
         let pick = Pick::new(self, message, &matched.share, completion);
         self.enqueue_pick(&pick, group)
     }

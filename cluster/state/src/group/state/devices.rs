@@ -5,8 +5,8 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{
-    DeviceRetain, DeviceSubscribe, Origin, Replayed, Retain, RetainReply, RetainedMessage,
-    RetainedRecord, RetainedUsage, SubscribeReply,
+    DeviceRetain, DeviceSubscribe, Replayed, Retain, RetainReply, RetainedMessage, RetainedRecord,
+    RetainedUsage, SubscribeReply,
 };
 
 use super::{Effects, GroupState};
@@ -69,8 +69,13 @@ impl GroupState {
         (message.properties, message.payload) =
             self.assembled(from, command.assembled, message.properties, message.payload)?;
         let topic = parse_topic(message.topic.clone()).ok()?;
-        if let Some(Origin { epoch, overtakes }) = retain.origin
-            && !(self.fences).admit(&message.publisher, epoch, overtakes, self.time_ms)
+        if let Some(origin) = retain.origin
+            && !(self.fences).admit_message(
+                &message.publisher,
+                origin,
+                Some(&message.topic),
+                self.time_ms,
+            )
         {
             return None;
         }

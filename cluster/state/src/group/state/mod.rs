@@ -255,6 +255,14 @@ impl GroupState {
             if close.discard_will {
                 self.drop_put_off(&close.client, close.epoch);
             }
+            if close.unsettled
+                && self.sessions.level >= FeatureLevel::SCOPED_FENCES
+                && let Some(mut newer) = self.remove(&close.client)
+            {
+                // A takeover at the same node has not recorded this, and the client may move on.
+                newer.unsettled_until_ms = self.time_ms + FENCED_MS;
+                self.keep(close.client.clone(), newer);
+            }
             // The previous owner's Close arrives after the Open that took over its client.
             let (client, epoch) = (&close.client, close.epoch);
             // If the broker disconnected the client, the reconnect cancels the will.
@@ -312,7 +320,7 @@ impl GroupState {
         let fires =
             |will: &mut Box<OutboxMessage>| !is_sent_away && (will.delay_s == 0 || expiry_s == 0);
         if let Some(will) = client.will.take_if(fires) {
-            self.fire(id.clone(), *will, None, effects);
+            self.fire(id.clone(), client.epoch, *will, None, effects);
         }
         if expiry_s == 0 {
             self.end_session(&mut client, effects);
@@ -353,7 +361,7 @@ impl GroupState {
         }
         self.end_session(&mut client, effects);
         if let Some(will) = client.will.take() {
-            self.fire(id.clone(), *will, held, effects);
+            self.fire(id.clone(), client.epoch, *will, held, effects);
         }
         true
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::task::step_over;
 use flotte_proto::{
-    Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Origin, Publication, QueueRule,
+    Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Publication, QueueRule,
     RefusePublish, RefusePublishReply, Release, ReleaseReply, ReplayStep, Settle, SettleReply,
     StorePublish, StorePublishReply, Subscribe, SubscribeReply,
 };
@@ -109,10 +109,9 @@ impl GroupState {
             };
         }
         let now = self.time_ms;
-        let is_late = |Origin { epoch, overtakes }| {
-            let fences = &mut self.fences;
-            !fences.admit(&publisher, epoch, overtakes, now)
-        };
+        let is_will = origin.is_some_and(|origin| origin.will);
+        let retained = (message.retain || is_will).then_some(&message.topic[..]);
+        let is_late = |origin| !self.fences.admit_message(&publisher, origin, retained, now);
         if origin.is_some_and(is_late) {
             return EnqueueReply {
                 overtaken: true,

@@ -70,7 +70,7 @@ impl GroupState {
         if client.will_after_s.is_none()
             && let Some(will) = client.will.take()
         {
-            self.fire(id.clone(), *will, None, effects);
+            self.fire(id.clone(), client.epoch, *will, None, effects);
         }
         self.keep(id.clone(), client);
     }

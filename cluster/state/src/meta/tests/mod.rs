@@ -406,12 +406,38 @@ fn a_retained_message_that_its_publisher_has_overtaken_replaces_nothing() {
     for (payload, epoch, overtakes) in [("new", 5, true), ("old", 4, false)] {
         let retain = Retain {
             message: Some(message("t", payload)),
-            origin: Some(flotte_proto::Origin { epoch, overtakes }),
+            origin: Some(flotte_proto::Origin {
+                epoch,
+                overtakes,
+                ..Default::default()
+            }),
             ..Retain::default()
         };
         rig.run(node(1, 1), Command::Retain(retain));
     }
     assert_eq!(rig.retained("t").unwrap(), "new");
+}
+
+#[test]
+fn a_late_retained_message_does_not_replace_the_will_of_its_connection() {
+    let mut rig = Rig::new();
+    for (payload, epoch, will, kept) in [
+        ("off", 4, true, "off"),
+        ("late", 4, false, "off"),
+        ("on", 5, false, "on"),
+    ] {
+        let retain = Retain {
+            message: Some(message("t", payload)),
+            origin: Some(flotte_proto::Origin {
+                epoch,
+                will,
+                ..Default::default()
+            }),
+            ..Retain::default()
+        };
+        rig.run(node(1, 1), Command::Retain(retain));
+        assert_eq!(rig.retained("t").unwrap(), kept);
+    }
 }
 
 #[test]

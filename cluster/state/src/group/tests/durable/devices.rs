@@ -104,6 +104,7 @@ fn a_message_of_a_previous_connection_is_not_retained() {
         origin: Some(Origin {
             epoch,
             overtakes: epoch == 2,
+            ..Origin::default()
         }),
         ..retained("a/b", payload, "p")
     };

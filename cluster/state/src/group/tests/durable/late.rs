@@ -113,7 +113,11 @@ fn a_message_that_its_publisher_has_overtaken_is_not_queued() {
     rig.run(A, subscribe("c", opened.epoch));
     let of = |epoch, overtakes| Enqueue {
         publisher: "p".into(),
-        origin: Some(Origin { epoch, overtakes }),
+        origin: Some(Origin {
+            epoch,
+            overtakes,
+            ..Default::default()
+        }),
         ..message("1")
     };
     assert!(!rig.enqueue(of(5, true)).0.overtaken);
