@@ -781,6 +781,25 @@ tests:
               runbook_url: deploy/docs/monitoring.md#flottereplicasdiffer
       - {eval_time: 4m, alertname: FlotteReplicasDiffer, exp_alerts: []}
 
+  - name: a damaged file is replaced between two scrapes
+    interval: 1m
+    input_series:
+      - series: flotte_damaged_files_total{job="flotte", instance="a"}
+        values: 0 0 1x70
+      - series: flotte_disk_damaged{job="flotte", instance="a"}
+        values: 0x72
+    alert_rule_test:
+      - {eval_time: 1m, alertname: FlotteDiskDamaged, exp_alerts: []}
+      - eval_time: 2m
+        alertname: FlotteDiskDamaged
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte, instance: a}
+            exp_annotations:
+              summary: "The Flotte node a has found a damaged file"
+              description: "The node replaces it from memory. Do not restart it while flotte_disk_damaged is 1. Check its disk."
+              runbook_url: deploy/docs/monitoring.md#flottediskdamaged
+      - {eval_time: 70m, alertname: FlotteDiskDamaged, exp_alerts: []}
+
   - name: a limit is near
     interval: 1m
     input_series:

@@ -56,6 +56,15 @@ groups:
           description: "One of the two has a wrong state. `flotte ctl doctor` tells which."
           runbook_url: deploy/docs/monitoring.md#flottereplicasdiffer
 
+      - alert: FlotteDiskDamaged
+        expr: increase(flotte_damaged_files_total[1h]) > 0 or flotte_disk_damaged == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The Flotte node {{ $labels.instance }} has found a damaged file"
+          description: "The node replaces it from memory. Do not restart it while flotte_disk_damaged is 1. Check its disk."
+          runbook_url: deploy/docs/monitoring.md#flottediskdamaged
+
       # A repair begins after ten minutes by default. A node that is cut off sees less than the others, so the best view counts.
       - alert: FlotteZoneAtRisk
         expr: |

@@ -13,6 +13,8 @@ const MARK: &str = "--- ";
 const PANIC: &str = " panicked at ";
 /// A node writes these words when a comparison of replicas fails.
 pub const DIFFERS: &str = "the local replica differs from that of the leader";
+/// A node writes these words when a check of its files fails.
+pub const DAMAGED: &str = "a file is damaged, so the node replaces it";
 
 #[derive(Default)]
 pub struct Log {

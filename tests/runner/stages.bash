@@ -166,7 +166,7 @@ stage_fuzz() {
 # Timeouts for stages that hang. They allow a busy machine twice the usual time.
 seconds_max() {
     case "$1" in
-        build | tools | clippy | unit | chart | image | interop) echo 1800 ;;
+        build | tools | clippy | rustdoc | satellites | unit | chart | image | interop) echo 1800 ;;
         cluster | simulation | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
         deploy) echo $((1200 + FLOTTE_LONG * 1200)) ;;
         kubernetes | mutants) echo 3600 ;;

@@ -444,7 +444,8 @@ fn died(death: &FatalError) -> Exit {
     match death {
         FatalError::Disk(_) => Exit::DiskFailed,
         FatalError::State(_) => Exit::DataDirectory,
-        FatalError::Refused(_) => Exit::Refused,
+        // Service managers start the node again after this code.
+        FatalError::Refused(_) | FatalError::Rebuildable(_) => Exit::Refused,
     }
 }
 

@@ -13,6 +13,9 @@ pub enum FatalError {
     /// The disk failed, so pending writes may be lost.
     #[error("{0}")]
     Disk(String),
+    /// A file is damaged, and the next start makes it again.
+    #[error("{0}")]
+    Rebuildable(String),
     /// This version cannot interpret stored or committed data, or the state built from that data cannot be trusted.
     #[error("{0}")]
     State(String),

@@ -13,6 +13,7 @@ pub mod level;
 pub mod log_limit;
 pub mod machine;
 pub mod replica;
+pub mod scrub;
 pub mod task;
 pub mod tick;
 pub mod tls;

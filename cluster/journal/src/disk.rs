@@ -38,6 +38,8 @@ pub(super) trait DiskFile: Send + Sync {
     fn allocate(&self, len: u64) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn sync_data(&self) -> io::Result<()>;
+    /// Makes the next reads of the first bytes come from the disk.
+    fn bypass_cache(&self, _bytes: u64) {}
 }
 
 /// A directory in the real file system.
@@ -136,6 +138,10 @@ impl DiskFile for File {
 
     fn sync_data(&self) -> io::Result<()> {
         Self::sync_data(self)
+    }
+
+    fn bypass_cache(&self, bytes: u64) {
+        flotte_cluster_base::scrub::bypass_cache(self, bytes);
     }
 }
 

@@ -29,6 +29,7 @@ mod queue;
 mod read;
 mod reclaim;
 mod recover;
+mod scrub;
 mod spare;
 mod writer;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -58,6 +58,10 @@ pub(super) struct Segment {
     /// The initial value for the checksums of its records.
     pub(super) seed: u32,
     pub(super) len: u64,
+    /// Where its written records end. The bytes before that never change.
+    pub(super) end: AtomicU64,
+    /// Its file may be damaged, so it is not recycled.
+    pub(super) is_suspect: AtomicBool,
     pub(super) file: Arc<dyn DiskFile>,
 }
 
@@ -86,6 +90,9 @@ pub(super) struct Shared {
     /// Wakes callers that wait for capacity in the queue.
     capacity: Notify,
     pub(super) counters: Counters,
+    /// The newest segment in which a scrub has found damage, or 0.
+    pub(super) damaged: AtomicU64,
+    pub(super) files: Arc<spare::FileRange>,
     config: JournalConfig,
 }
 
@@ -160,6 +167,7 @@ impl Shared {
     pub(super) fn new(
         index: Index,
         segments: BTreeMap<u64, Arc<Segment>>,
+        files: Arc<spare::FileRange>,
         config: JournalConfig,
     ) -> Self {
         Self {
@@ -175,6 +183,8 @@ impl Shared {
             work: Condvar::new(),
             capacity: Notify::new(),
             counters: Counters::default(),
+            damaged: AtomicU64::new(0),
+            files,
             config,
         }
     }

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::writer::{Flushed, Writer};
+use super::writer::{Flushed, Region, Writer};
 use super::{JournalError, LogPosition, spare};
 
 impl Writer {
@@ -43,8 +43,27 @@ impl Writer {
             return Ok(());
         }
         let segments = self.shared.drop_segments(keep);
+        let damaged = self.shared.damaged.load(Ordering::Relaxed);
+        for segment in &segments {
+            (segment.is_suspect).store(segment.number <= damaged, Ordering::Relaxed);
+        }
         self.spares.discard(segments, self.synced);
         Ok(())
+    }
+
+    /// Goes on in a segment after the damaged ones, and drops those once no log needs them.
+    pub(super) fn leave_damage(&mut self) -> Result<(), JournalError> {
+        let Some(damaged) = self.shared.unrepaired() else {
+            return Ok(());
+        };
+        while self.active.number <= damaged {
+            match self.roll(Region::Control) {
+                // The next turn tries again.
+                Err(JournalError::Full { .. }) => return Ok(()),
+                other => other?,
+            }
+        }
+        self.reclaim()
     }
 
     /// Updates the number of bytes available for entries. Also requests the spare segment again if it is missing.

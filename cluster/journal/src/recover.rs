@@ -32,6 +32,8 @@ struct Found {
     header: SegmentHeader,
     file: Arc<dyn DiskFile>,
     len: u64,
+    /// Where its records end, once it is replayed.
+    end: u64,
     /// Sequence of its Start record; None when it holds nothing, or its first record is bad.
     start: Option<u64>,
 }
@@ -65,10 +67,8 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
         expected: found.first().and_then(|segment| segment.start).unwrap_or(1),
         floor: leftovers.floor.unwrap_or(0),
     };
-    for (at, segment) in found.iter().enumerate() {
-        if let Some(next) = found.get(at + 1) {
-            replay.sealed(segment, next.start.unwrap_or(0))?;
-        }
+    for next in 1..found.len() {
+        found[next - 1].end = replay.sealed(&found[next - 1], found[next].start.unwrap_or(0))?;
     }
     let (end, mut torn) = match found.last() {
         Some(last) => replay.last(last)?,
@@ -101,7 +101,8 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
         .map(|segment| (segment.number, Arc::new(segment.into_segment())))
         .collect();
     segments.insert(active.number, Arc::clone(&active));
-    let shared = Arc::new(Shared::new(replay.index, segments, config));
+    let files = Arc::clone(&allocator.files);
+    let shared = Arc::new(Shared::new(replay.index, segments, files, config));
     shared.counters.torn_bytes.store(torn, Ordering::Relaxed);
     let position = Position {
         active,
@@ -173,6 +174,7 @@ fn find_one(disk: &dyn Disk, number: u64) -> Result<Found, JournalError> {
         header,
         file,
         len,
+        end: SEGMENT_HEADER as u64,
         start: first
             .filter(|first| first.kind == Kind::Start)
             .map(|first| first.sequence),
@@ -215,7 +217,7 @@ impl Found {
     fn cut(&mut self, end: u64) -> std::io::Result<()> {
         self.file.set_len(end)?;
         self.file.sync_data()?;
-        self.len = end;
+        (self.len, self.end) = (end, end);
         Ok(())
     }
 
@@ -224,6 +226,8 @@ impl Found {
             number: self.number,
             seed: self.header.seed(),
             len: self.len,
+            end: self.end.into(),
+            is_suspect: false.into(),
             file: self.file,
         }
     }
@@ -245,13 +249,14 @@ impl Found {
 
 impl Replay {
     /// Replays a segment other than the last. It must hold all records before `next`, the first sequence of the next segment.
-    fn sealed(&mut self, segment: &Found, next: u64) -> Result<(), JournalError> {
+    /// Returns the end offset.
+    fn sealed(&mut self, segment: &Found, next: u64) -> Result<u64, JournalError> {
         let bytes = segment.read()?;
         let end = self.records(segment, &bytes, next)?;
         if self.expected != next {
             return Err(segment.corrupt(&bytes, end, "invalid record"));
         }
-        Ok(())
+        Ok(end as u64)
     }
 
     /// Replays the last segment with records, up to a torn tail or unwritten space. Returns the end offset and the torn bytes.
@@ -419,7 +424,7 @@ fn torn_bytes(bytes: &[u8], end: usize, header: &SegmentHeader) -> u64 {
     (torn - from) as u64
 }
 
-fn damaged(segment: u64, offset: u64, reason: &'static str) -> JournalError {
+pub(super) fn damaged(segment: u64, offset: u64, reason: &'static str) -> JournalError {
     JournalError::Corrupt {
         segment,
         offset,

@@ -5,6 +5,7 @@
 //! directory. So a named segment with a bad header is corrupt, not merely new.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
@@ -63,6 +64,13 @@ pub(super) fn floor_sequence(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
+/// The numbers of the last segments whose files are durably made and discarded.
+#[derive(Default)]
+pub(super) struct FileRange {
+    pub(super) made: AtomicU64,
+    pub(super) discarded: AtomicU64,
+}
+
 /// Creates, recycles and removes segment files.
 pub(super) struct SegmentAllocator {
     disk: Arc<dyn Disk>,
@@ -74,6 +82,9 @@ pub(super) struct SegmentAllocator {
     floor: Option<u64>,
     /// An error from discarding a segment. The next `make` returns it.
     failed: Option<JournalError>,
+    /// A suspect file was removed instead of recycled. The next one may take its space, however little is free.
+    has_credit: bool,
+    pub(super) files: Arc<FileRange>,
 }
 
 impl SegmentAllocator {
@@ -90,6 +101,8 @@ impl SegmentAllocator {
             recycled,
             floor,
             failed: None,
+            has_credit: false,
+            files: Arc::default(),
         }
     }
 
@@ -112,7 +125,12 @@ impl SegmentAllocator {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        self.make_sized(number, self.segment_bytes, self.min_free_bytes)
+        let reserved = if self.has_credit {
+            0
+        } else {
+            self.min_free_bytes
+        };
+        self.make_sized(number, self.segment_bytes, reserved)
     }
 
     fn make_sized(
@@ -138,10 +156,14 @@ impl SegmentAllocator {
         };
         self.publish(temporary, &*file, &header)
             .map_err(|error| JournalError::dead("prepare a segment", &error))?;
+        self.has_credit = false;
+        self.files.made.store(number, Ordering::Release);
         Ok(Segment {
             number,
             seed: header.seed(),
             len: if recycled { self.segment_bytes } else { len },
+            end: (SEGMENT_HEADER as u64).into(),
+            is_suspect: false.into(),
             file,
         })
     }
@@ -204,18 +226,23 @@ impl SegmentAllocator {
             self.failed = Some(JournalError::dead("raise the floor", &error));
         }
         for segment in segments {
+            let number = segment.number;
             self.discard(segment);
+            if self.failed.is_none() {
+                self.files.discarded.store(number, Ordering::Release);
+            }
         }
     }
 
     /// Recycles the file of an unused segment. Removes the file instead if another file already waits to be reused, if it has a
-    /// different length, or if a reader still holds it.
+    /// different length, if it is suspect, or if a reader still holds it.
     pub(super) fn discard(&mut self, segment: Arc<Segment>) {
         if self.failed.is_some() {
             return;
         }
         let name = segment_name(segment.number);
-        let alone = Arc::try_unwrap(segment).ok();
+        let is_suspect = segment.is_suspect.load(Ordering::Relaxed);
+        let alone = Arc::try_unwrap(segment).ok().filter(|_| !is_suspect);
         let recycle =
             !self.recycled && alone.is_some_and(|segment| segment.len == self.segment_bytes);
         let discarded = if recycle {
@@ -223,7 +250,12 @@ impl SegmentAllocator {
         } else {
             self.disk.remove(&name)
         };
-        self.recycled |= recycle;
+        self.recycled |= recycle && discarded.is_ok();
+        self.has_credit |= is_suspect;
+        let discarded = match discarded {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        };
         // Sync after each segment, so that a crash cannot leave a gap between segments.
         if let Err(error) = discarded.and_then(|()| self.disk.sync_dir()) {
             self.failed = Some(JournalError::dead("discard a segment", &error));

@@ -138,7 +138,8 @@ impl Writer {
         self.todo = batch.into();
         let outcome = self
             .commit()
-            .and_then(|()| if removal { self.reclaim() } else { Ok(()) });
+            .and_then(|()| if removal { self.reclaim() } else { Ok(()) })
+            .and_then(|()| self.leave_damage());
         if let Err(error) = outcome.and_then(|()| self.seal()) {
             tracing::error!(%error, "the journal has failed permanently");
             let unfinished = self.finished.drain(..).chain(self.staged.drain(..));
@@ -282,7 +283,7 @@ impl Writer {
 
     /// Switches to the next segment. Fails with `Full` and stays in the active segment if no next segment is available, or if the
     /// flush discarded the append that is being staged.
-    fn roll(&mut self, region: Region) -> Result<(), JournalError> {
+    pub(super) fn roll(&mut self, region: Region) -> Result<(), JournalError> {
         if let (Region::Append, Some(full)) = (region, &self.full) {
             return Err(full.clone());
         }
@@ -349,7 +350,7 @@ impl Writer {
             if !is_full(&error) {
                 return Err(JournalError::dead("write", &error));
             }
-            self.scrub(written)?;
+            self.erase(written)?;
             return Ok(Err(JournalError::Full {
                 needed: self.buffer.len() as u64,
                 free: 0,
@@ -357,6 +358,7 @@ impl Writer {
             }));
         }
         self.end += self.buffer.len() as u64;
+        self.active.end.store(self.end, Ordering::Release);
         self.shared
             .counters
             .written_bytes
@@ -378,13 +380,13 @@ impl Writer {
     }
 
     /// Zeroes the bytes of a failed write. They could look valid later, because the same sequences are reused at this offset.
-    fn scrub(&self, written: usize) -> Result<(), JournalError> {
+    fn erase(&self, written: usize) -> Result<(), JournalError> {
         if written == 0 {
             return Ok(());
         }
-        let scrubbed = write_all_at(&*self.active.file, &vec![0; written], self.end)
+        let erased = write_all_at(&*self.active.file, &vec![0; written], self.end)
             .map_err(|(_, error)| error);
-        scrubbed.map_err(|error| JournalError::dead("scrub a failed write", &error))?;
+        erased.map_err(|error| JournalError::dead("erase a failed write", &error))?;
         self.sync()
     }
 

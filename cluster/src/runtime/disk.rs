@@ -16,6 +16,7 @@ use super::clients::quotas::report_clients_budget;
 use super::clients::retained::report_budget;
 use super::members::draining::{announce_drain, correct_draining, serving};
 use super::node::Node;
+use super::scrub::Repairs;
 use crate::disk_space::{DiskState, Usage};
 use crate::local::Shed;
 
@@ -38,7 +39,7 @@ const SHRUNK_BYTES: u64 = 64 << 20;
 
 /// Runs until the process ends.
 pub async fn run_upkeep(node: Arc<Node>) {
-    let mut disk = DiskState::default();
+    let (mut disk, mut repairs) = (DiskState::default(), Repairs::default());
     // The next time to ask whether other nodes have space.
     let mut ask = None;
     // Until when the journal counts as growing fast. It grows by whole segments.
@@ -46,6 +47,7 @@ pub async fn run_upkeep(node: Arc<Node>) {
     loop {
         let before = node.disk.usage().journal;
         check_disk(&node, &mut disk).await;
+        repairs.advance(&node).await;
         if node.disk.usage().journal > before {
             busy_until = Instant::now() + LOOK_SELDOM;
         }

@@ -45,6 +45,7 @@ use super::members::zone::name_zone;
 use super::node::Node;
 use super::proposals::ToLeader;
 use super::route_sweep::sweep_routes;
+use super::scrub::run_scrubs;
 use super::status::comparisons::Comparer;
 use super::status::outages::Outages;
 use super::status::quorums::probe_quorums;
@@ -115,6 +116,7 @@ impl Runtime {
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, probe_quorums(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
+        spawn_until(end, run_scrubs(Arc::clone(node)));
         spawn_until(end, judge_moves(Arc::clone(node)));
         spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {

@@ -21,6 +21,7 @@ mod proposals;
 mod recovery;
 mod remote_replicas;
 mod route_sweep;
+mod scrub;
 mod start;
 mod status;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Nodes that die, hang, are cut off, or have a wrong clock or a full disk.
 
 mod clocks;
+mod damaged_files;
 mod damaged_replica;
 mod early_acks;
 mod full_disk;

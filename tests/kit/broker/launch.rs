@@ -93,7 +93,7 @@ impl Launch {
         self.env("FLOTTE_CLUSTER__DEVICE_TOPICS", patterns)
     }
 
-    /// The replicas compare their states every second, and a difference fails the test. Earlier releases do not compare.
+    /// The replicas compare their states and the node scrubs its files, every second. A finding fails the test.
     pub fn comparing(mut self) -> Self {
         self.compares = true;
         self

@@ -228,6 +228,9 @@ impl Broker {
         if self.launch.compares && self.log.contains(crate::log::DIFFERS) {
             return Some(format!("a replica of node {} differs", self.name()));
         }
+        if self.launch.compares && self.log.contains(crate::log::DAMAGED) {
+            return Some(format!("node {} reports a damaged file", self.name()));
+        }
         let line = self.log.first_panic()?;
         Some(format!("node {} has a panic: {line}", self.name()))
     }

@@ -72,6 +72,7 @@ section! {
         forget_after_s: Option<u64> = None, in 1..=315_360_000;
         /// How often the replicas of each group compare digests of their state. A large state is compared less often, so that
         /// a group needs at most 0.2% of a core for it. 0: never. The value of the group's leader counts.
+        /// Each node also checks its files for damage this often, or less often if they hold more than 32 MiB.
         compare_every_s: u64 = 300, in 0..=315_360_000;
         /// Allows a cluster port without TLS on a non-loopback address. Beside `tls`, nodes use TLS where both have it and
         /// still accept plain connections: this is for changing a running cluster over.

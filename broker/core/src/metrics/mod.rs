@@ -131,6 +131,7 @@ fn export_zeros() {
     }
     for name in [
         "flotte_publishes_abandoned_total",
+        "flotte_damaged_files_total",
         "flotte_tls_handshakes_failed_total",
         "flotte_events_skipped_total",
         "flotte_sys_events_dropped_total",

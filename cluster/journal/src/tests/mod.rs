@@ -9,6 +9,7 @@ mod full;
 mod lazy;
 mod model;
 mod property;
+mod scrub;
 mod sim;
 
 use std::sync::Arc;

@@ -1,8 +1,11 @@
 //! Log compaction and snapshot sizes of a group.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 
 use super::Group;
+use crate::snapshot::SnapshotError;
 use crate::status::Stopped;
 
 impl Group {
@@ -24,6 +27,17 @@ impl Group {
                 false => Ok(()),
             }
         })
+    }
+
+    /// Returns a blocking function that reads the newest snapshot at a limited rate, and gives its bytes or names new damage.
+    pub fn scrubber(&self) -> impl FnOnce() -> Result<u64, SnapshotError> + Send + use<> {
+        let snapshots = Arc::clone(&self.inner.snapshots);
+        move || snapshots.scrub()
+    }
+
+    /// Whether [`Group::snapshot`] must replace a damaged snapshot. `None` if that cannot be told at this moment.
+    pub fn has_damaged_snapshot(&self) -> Option<bool> {
+        self.inner.snapshots.is_damaged()
     }
 
     /// Bytes of the newest snapshot, roughly the size of the state. 0 if there is no snapshot.

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -44,7 +45,8 @@ impl Drop for Staged {
 /// A file that its readers share.
 #[derive(Debug)]
 pub(super) struct SharedFile {
-    file: File,
+    pub file: File,
+    pub is_damaged: AtomicBool,
     /// Must come after `file`, so that it is dropped later. Closing a removed file frees its space, which takes a while.
     open: Arc<()>,
 }
@@ -52,7 +54,11 @@ pub(super) struct SharedFile {
 impl SharedFile {
     pub fn new(file: File) -> Arc<Self> {
         let open = Arc::default();
-        Arc::new(Self { file, open })
+        Arc::new(Self {
+            file,
+            is_damaged: false.into(),
+            open,
+        })
     }
 
     /// Returns a pointer that stays alive until the file is fully closed.
@@ -92,11 +98,7 @@ impl SnapshotFile {
         if size < HEAD_LEN + CRC_LEN {
             return Err(corrupt("too short"));
         }
-        let summed = sum(&file, size - CRC_LEN).map_err(failed)?;
-        let mut crc = [0; CRC_LEN as usize];
-        file.read_exact_at(&mut crc, size - CRC_LEN)
-            .map_err(failed)?;
-        if summed != u32::from_le_bytes(crc) {
+        if !is_whole(size, |buffer, at| file.read_exact_at(buffer, at)).map_err(failed)? {
             return Err(corrupt("checksum mismatch"));
         }
         let mut head = [0; HEAD_LEN as usize];
@@ -167,17 +169,23 @@ impl Read for State {
     }
 }
 
-/// The crc32 of the first `length` bytes of a file.
-fn sum(file: &File, length: u64) -> io::Result<u32> {
+/// Tells whether a file of this size ends with its checksum. `read` fills a buffer from an offset.
+pub(super) fn is_whole(
+    size: u64,
+    read: impl Fn(&mut [u8], u64) -> io::Result<()>,
+) -> io::Result<bool> {
+    let length = size.saturating_sub(CRC_LEN);
     let mut crc = crc32fast::Hasher::new();
     let mut buffer = vec![0; COPY_BYTES];
     let mut offset = 0;
     while offset < length {
         let left = usize::try_from(length - offset).unwrap_or(usize::MAX);
         let piece = &mut buffer[..left.min(COPY_BYTES)];
-        file.read_exact_at(piece, offset)?;
+        read(piece, offset)?;
         crc.update(piece);
         offset += piece.len() as u64;
     }
-    Ok(crc.finalize())
+    let mut stored = [0; CRC_LEN as usize];
+    read(&mut stored, length)?;
+    Ok(stored == crc.finalize().to_le_bytes())
 }

@@ -1,8 +1,9 @@
 //! The snapshot files of all groups. Each is written and verified as a whole, and replaced by rename. A group keeps only its
 //! newest, as `<group number>-<index>.snap`. A file is synced before it gets this name, so a failed check means a disk fault.
-//! Such a file causes an error that names it, and is never skipped. This module does not interpret the state.
+//! At a start, such a file causes an error that names it. A running node replaces it. This module does not interpret the state.
 
 mod file;
+mod scrub;
 pub mod sender;
 
 use std::collections::BTreeSet;
@@ -378,6 +379,7 @@ impl GroupSnapshots {
         if let Some(newer) = current
             .as_ref()
             .filter(|s| s.meta.last_log_id >= stored.meta.last_log_id)
+            .filter(|s| s.meta.last_log_id > stored.meta.last_log_id || !s.file.is_damaged())
         {
             return Ok(newer.clone());
         }
@@ -389,12 +391,12 @@ impl GroupSnapshots {
             let mut sizes = self.sizes.lock();
             (sizes.file, sizes.live) = (stored.file.size, live.unwrap_or(sizes.live));
         }
-        if let Some(older) = current.replace(stored.clone())
-            && index_of(&older.meta) != index
-        {
+        if let Some(older) = current.replace(stored.clone()) {
             let open = older.file.shared.watch();
             self.former.lock().push((open, older.file.size));
-            self.remove(index_of(&older.meta));
+            if index_of(&older.meta) != index {
+                self.remove(index_of(&older.meta));
+            }
         }
         Ok(stored)
     }

@@ -3,15 +3,19 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::scrub;
 use flotte_cluster_net::CallError;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;
 use metrics::counter;
-use openraft::errors::{ErrorSource, NetworkError, StreamingError};
+use openraft::RPCTypes;
+use openraft::errors::{NetworkError, StreamingError};
 use openraft::raft::SnapshotResponse;
-use openraft::{RPCTypes, StorageError};
 
+use super::SnapshotFile;
 use crate::apply::{LibrarySnapshot, blocking};
 use crate::codec::{self, Malformed};
 use crate::peers::{BULK_TIMEOUT, Client, malformed};
@@ -42,10 +46,7 @@ pub async fn send(
     let sent = counter!("flotte_raft_snapshot_sent_bytes_total", "group" => group.to_string());
     let (mut offset, mut stalls, mut reported) = (0, 0, Instant::now());
     loop {
-        let source = file.clone();
-        let data = blocking(move || source.piece(offset, CHUNK_BYTES))
-            .await
-            .map_err(|error| StorageError::read_snapshot(None, ErrorSource::from_error(&error)))?;
+        let data = read_chunk(group, &file, offset).await?;
         let bytes = data.len() as u64;
         let limit = if offset + bytes < file.size {
             BULK_TIMEOUT
@@ -62,7 +63,13 @@ pub async fn send(
         let received = match send_chunk(client, chunk, limit).await {
             Ok(Response::Snapshot(received)) => received,
             Ok(_) => return Err(malformed(Malformed("not an answer to a snapshot")).into()),
-            Err(error) => return Err(client.error(error, RPCTypes::InstallSnapshot, limit).into()),
+            Err(error) => {
+                // The receiver checks the whole file at its last chunk.
+                if offset + bytes == file.size && !is_silence(&error) {
+                    check(group, &file).await;
+                }
+                return Err(client.error(error, RPCTypes::InstallSnapshot, limit).into());
+            }
         };
         sent.increment(bytes);
         let theirs = codec::vote_in(received.vote).map_err(malformed)?;
@@ -85,6 +92,39 @@ pub async fn send(
     }
 }
 
+/// Fails with a network error, so that the library tries again with the next snapshot. A storage error would end the node.
+async fn read_chunk(
+    group: GroupId,
+    file: &SnapshotFile,
+    offset: u64,
+) -> Result<Bytes, StreamingError<Types>> {
+    if !file.is_damaged() {
+        let source = file.clone();
+        match blocking(move || source.piece(offset, CHUNK_BYTES)).await {
+            Ok(data) => return Ok(data),
+            Err(_) => check(group, file).await,
+        }
+    }
+    tokio::time::sleep(RETRY_AFTER).await;
+    Err(StreamingError::Network(NetworkError::from_string(
+        "the snapshot cannot be read",
+    )))
+}
+
+async fn check(group: GroupId, file: &SnapshotFile) {
+    let file = file.clone();
+    if blocking(move || Ok(file.find_damage()))
+        .await
+        .unwrap_or(false)
+    {
+        scrub::report(&format_args!("the snapshot of group {group} is corrupt"));
+    }
+}
+
+fn is_silence(error: &CallError) -> bool {
+    matches!(error, CallError::Timeout | CallError::Unreachable)
+}
+
 /// Repeats a chunk while the receiver is silent. The first chunk is not repeated, because nothing is lost by a new start.
 async fn send_chunk(
     client: &Client,
@@ -94,7 +134,7 @@ async fn send_chunk(
     let mut silent_since = None;
     loop {
         let answer = client.call(Request::Snapshot(chunk.clone()), limit).await;
-        let is_silent = matches!(answer, Err(CallError::Timeout | CallError::Unreachable));
+        let is_silent = answer.as_ref().is_err_and(is_silence);
         if !is_silent
             || chunk.offset == 0
             || silent_since.get_or_insert_with(Instant::now).elapsed() >= SILENCE_MAX

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::PageSize;
-use flotte_cluster_steps::clients::remote::{APPLIED_WITHIN, UPDATES_EVERY, encode_copy};
+use flotte_cluster_steps::clients::remote::{
+    APPLIED_WITHIN, UPDATES_EVERY, encode_copy, encode_piece,
+};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
@@ -204,19 +206,17 @@ fn copies(replica: &Replica, asked: &CopiesAsked) -> io::Result<SessionsResponse
     let now_ms = replica.machine.time().now_ms();
     let mut copies: Vec<ReadCopy> = Vec::with_capacity(page.len());
     for copy in page {
-        let mut copy = encode_copy(copy, now_ms)?;
-        let payload = copy.message.as_mut().map(|message| &mut message.payload);
-        let Some(payload) = payload.filter(|payload| payload.len() > PIECE_BYTES) else {
-            copies.push(copy);
+        let bytes = copy.message.as_ref().map_or(0, |one| one.payload_bytes());
+        if bytes <= PIECE_BYTES {
+            copies.push(encode_copy(copy, now_ms)?);
             continue;
-        };
+        }
         if copies.is_empty() {
-            let begin =
-                usize::try_from(asked.offset).map_or(payload.len(), |at| at.min(payload.len()));
-            let end = payload.len().min(begin + PIECE_BYTES);
-            copy.payload_bytes = payload.len() as u64;
-            *payload = payload.slice(begin..end);
-            copies.push(copy);
+            let begin = usize::try_from(asked.offset).map_or(bytes, |at| at.min(bytes));
+            copies.push(ReadCopy {
+                payload_bytes: bytes as u64,
+                ..encode_piece(copy, now_ms, begin..begin + PIECE_BYTES)?
+            });
         }
         break;
     }

@@ -2,6 +2,7 @@
 //! fetches pages for each connection.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -160,8 +161,14 @@ impl Reading {
 
 /// A copy as a replica sends it at the state time `now_ms`.
 pub fn encode_copy(copy: QueuedCopy, now_ms: u64) -> io::Result<ReadCopy> {
+    encode_piece(copy, now_ms, 0..usize::MAX)
+}
+
+/// Like [`encode_copy`], but reads only the bytes of the payload that are in `piece`.
+pub fn encode_piece(copy: QueuedCopy, now_ms: u64, piece: Range<usize>) -> io::Result<ReadCopy> {
     let message = copy.message.map(|stored| {
-        let mut message = stored.publication()?;
+        let bytes = stored.payload_bytes();
+        let mut message = stored.publication_part(piece.start.min(bytes)..piece.end.min(bytes))?;
         let end = Some(stored.expires_at_ms()).filter(|end| *end != 0);
         message.expiry_ms = end.map(|end| end.saturating_sub(now_ms).max(1));
         io::Result::Ok(message)

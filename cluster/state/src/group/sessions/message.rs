@@ -170,13 +170,22 @@ impl Stored {
 
     /// Returns the message for a snapshot or another node, without the expiry. Fails on a disk error.
     pub fn publication(&self) -> io::Result<Publication> {
-        let (topic, properties, payload) = self.parts()?;
+        self.publication_part(0..self.payload_bytes())
+    }
+
+    pub fn payload_bytes(&self) -> usize {
+        self.held_bytes() as usize - COPY_BYTES - self.trace_at()
+    }
+
+    /// Like `publication`, with only a range within the payload.
+    pub fn publication_part(&self, range: Range<usize>) -> io::Result<Publication> {
+        let topic_end = self.topic_bytes as usize;
         Ok(Publication {
-            topic,
+            topic: self.data.slice(..topic_end),
             qos: self.flags.qos().into(),
             retain: self.flags.retain(),
-            properties,
-            payload,
+            properties: self.data.slice(topic_end..self.trace_at()),
+            payload: self.payload_part(range)?,
             expiry_ms: None,
             retain_index: self.retain_index,
             slot: self.slot(),
@@ -200,7 +209,7 @@ impl Stored {
             ordered: self.is_ordered(),
             ..BackupMessage::default()
         };
-        (head, self.held_bytes() as usize - COPY_BYTES - trace_at)
+        (head, self.payload_bytes())
     }
 
     /// Returns a range within the payload. Fails on a disk error.
@@ -324,8 +333,7 @@ impl Stored {
     }
 
     fn least_memory_bytes(&self) -> u64 {
-        let payload = self.held_bytes() as usize - COPY_BYTES - self.trace_at();
-        match payload < PAYLOAD_BYTES_MIN {
+        match self.payload_bytes() < PAYLOAD_BYTES_MIN {
             true => self.memory_bytes(),
             false => (MEMORY_BYTES + self.payload_at() + size_of::<Apart>()) as u64,
         }

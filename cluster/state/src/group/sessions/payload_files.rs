@@ -1,5 +1,7 @@
 //! Stores the payloads of long queues in files instead of memory. The files are unlinked, so a file disappears with its last
 //! payload or with the process. The log and snapshots provide durability. A snapshot moves payloads out of nearly empty files.
+//!
+//! A payload is stored in blocks, and a checksum follows each. So a part can be checked alone, and the checksums take no memory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -21,6 +23,9 @@ const FILE_BYTES_MIN: u64 = 8 << 20;
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// A smaller payload stays in memory, because a reference into a file would take as much memory.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 128;
+/// The payload bytes in one block.
+const BLOCK_BYTES: usize = 64 << 10;
+const CRC_BYTES: usize = 4;
 /// After a write error, new payloads stay in memory for this long.
 const AGAIN: Duration = Duration::from_secs(10);
 
@@ -122,6 +127,8 @@ impl Drop for Counted {
 #[derive(Debug)]
 struct PayloadFile {
     file: File,
+    /// It makes blocks of other files fail the check.
+    salt: u32,
     /// The size at which the next file begins.
     full_bytes: u64,
     used: Tally,
@@ -131,6 +138,13 @@ struct PayloadFile {
 }
 
 impl PayloadFile {
+    /// It also covers the offset, so a block in the wrong place fails the check.
+    fn checksum(&self, at: u64, data: &[u8]) -> [u8; CRC_BYTES] {
+        let mut crc = crc32fast::Hasher::new_with_initial(self.salt ^ at as u32);
+        crc.update(data);
+        crc.finalize().to_le_bytes()
+    }
+
     fn count_written(&self, bytes: u64) {
         self.bytes.0.fetch_add(bytes, Ordering::Relaxed);
         self.bytes.1.fetch_add(bytes, Ordering::Relaxed);
@@ -209,6 +223,7 @@ impl PayloadFiles {
                 (
                     Arc::new(PayloadFile {
                         file,
+                        salt: rand::random(),
                         full_bytes,
                         used: Tally::default(),
                         bytes: (AtomicU64::new(0), Arc::clone(&dir.file_bytes)),
@@ -218,9 +233,14 @@ impl PayloadFiles {
                 )
             }
         };
-        file.file.write_all_at(payload, end)?;
-        file.count_written(bytes);
-        *current = Some((Arc::clone(&file), end + bytes));
+        let mut at = end;
+        for data in payload.chunks(BLOCK_BYTES) {
+            let block = [data, &file.checksum(at, data)].concat();
+            file.file.write_all_at(&block, at)?;
+            at += block.len() as u64;
+        }
+        file.count_written(at - end);
+        *current = Some((Arc::clone(&file), at));
         Ok(FiledPayload {
             size: file.used.count(bytes),
             file,
@@ -239,21 +259,47 @@ impl FiledPayload {
         self.file.used.bytes() < self.file.full_bytes / 4
     }
 
-    /// Reads the payload. A disk error is fatal and stops the node.
+    /// Reads the payload. A disk error or damage is fatal and stops the node.
     pub fn read(&self) -> io::Result<Bytes> {
         self.read_part(0..self.len())
     }
 
     /// Like `read`, for a range within the payload.
     pub fn read_part(&self, range: Range<usize>) -> io::Result<Bytes> {
-        let mut payload = vec![0; range.len()];
-        let at = self.at + range.start as u64;
-        let read = self.file.file.read_exact_at(&mut payload, at);
-        read.inspect_err(|error| {
+        let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
+        let data = self.read_blocks(blocks).inspect_err(|error| {
             let what = format!("cannot read a queued message from its file: {error}");
-            self.file.fatal.raise(FatalError::Disk(what));
+            self.file.fatal.raise(match error.kind() {
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                    FatalError::Rebuildable(format!(
+                        "{what}. Check the disk. The next start makes the file again"
+                    ))
+                }
+                _ => FatalError::Disk(what),
+            });
         })?;
-        Ok(payload.into())
+        let start = range.start % BLOCK_BYTES;
+        Ok(data.slice(start..start + range.len()))
+    }
+
+    fn read_blocks(&self, blocks: Range<usize>) -> io::Result<Bytes> {
+        let bytes = self.len().min(blocks.end * BLOCK_BYTES) - blocks.start * BLOCK_BYTES;
+        let mut buffer = vec![0; bytes + CRC_BYTES];
+        for (number, start) in blocks.zip((0..bytes).step_by(BLOCK_BYTES)) {
+            let at = self.at + (number * (BLOCK_BYTES + CRC_BYTES)) as u64;
+            // The next block overwrites this checksum.
+            let block = &mut buffer[start..bytes.min(start + BLOCK_BYTES) + CRC_BYTES];
+            self.file.file.read_exact_at(block, at)?;
+            let (data, crc) = block.split_at(block.len() - CRC_BYTES);
+            if crc != self.file.checksum(at, data) {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "checksum mismatch",
+                ));
+            }
+        }
+        buffer.truncate(bytes);
+        Ok(buffer.into())
     }
 }
 
@@ -308,5 +354,35 @@ mod tests {
         filed.file.file.set_len(10).unwrap();
         assert!(filed.read().is_err());
         assert!(filed.file.fatal.reason().is_some());
+    }
+
+    #[test]
+    fn any_part_of_a_payload_can_be_read() {
+        let (_dir, mut files) = files(0);
+        for bytes in [2 * BLOCK_BYTES, 2 * BLOCK_BYTES + 3] {
+            let payload: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
+            let filed = files.put(&payload).unwrap();
+            let edges = [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, bytes];
+            for (at, start) in edges.into_iter().enumerate() {
+                for end in &edges[at..] {
+                    assert_eq!(filed.read_part(start..*end).unwrap(), payload[start..*end]);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_fails_the_reads_of_its_block_and_asks_for_a_restart() {
+        let (_dir, mut files) = files(0);
+        let filed = files.put(&vec![1; 2 * BLOCK_BYTES]).unwrap();
+        (filed.file.file)
+            .write_all_at(&[3], BLOCK_BYTES as u64 + 100)
+            .unwrap();
+        assert!(filed.read_part(0..BLOCK_BYTES).is_ok());
+        assert!(filed.read_part(BLOCK_BYTES..BLOCK_BYTES + 1).is_err() && filed.read().is_err());
+        assert!(matches!(
+            filed.file.fatal.reason(),
+            Some(FatalError::Rebuildable(_))
+        ));
     }
 }

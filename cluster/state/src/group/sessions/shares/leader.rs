@@ -16,14 +16,16 @@ impl Shares {
     ) -> impl Iterator<Item = (u64, Enqueue)> {
         let floor = self.moves.floor();
         let moves = self.moves.iter().skip_while(move |(key, _)| *key < from);
-        moves.filter_map(move |(key, one)| {
+        let stored = moves.filter_map(move |(key, one)| {
             let copy = self.all.get(&one.share)?.queue.copy(one.sequence)?;
-            let stored = copy.message.as_ref()?;
+            Some((key, one, copy.message.as_ref()?))
+        });
+        stored.map_while(move |(key, one, stored)| {
             let left_ms = match stored.expires_at_ms() {
                 0 => None,
                 at => Some(at.saturating_sub(now_ms).max(1)),
             };
-            // A read error stops the node, so it needs no handling here.
+            // A read error stops the node. Until then, no later move may pass this one.
             let publication = stored.publication().ok()?;
             let message = Publication {
                 qos: 2,

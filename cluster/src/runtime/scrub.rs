@@ -1,0 +1,78 @@
+//! Looks for damage in the journal and the snapshots, and replaces damaged files. The state in memory is whole, so a repair needs no
+//! other node.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use flotte_cluster_base::scrub::report;
+use flotte_cluster_base::task::in_background;
+use metrics::gauge;
+use tracing::info;
+
+use super::node::Node;
+
+/// Larger files are read less often, so that the average rate stays the same.
+const BYTES_PER_INTERVAL: u64 = 32 << 20;
+
+/// Runs until the process ends.
+pub async fn run_scrubs(node: Arc<Node>) {
+    let Some(interval) = node.config.compare_every else {
+        return;
+    };
+    let mut bytes: u64 = 0;
+    loop {
+        let intervals = u32::try_from(bytes.div_ceil(BYTES_PER_INTERVAL)).unwrap_or(u32::MAX);
+        tokio::time::sleep(interval.saturating_mul(intervals.max(1))).await;
+        let journal = node.host.journal.clone();
+        bytes = scrub(move || journal.scrub()).await;
+        let ids = Vec::from_iter(node.all_groups().iter().map(|group| group.id()));
+        for scrubber in ids
+            .into_iter()
+            .filter_map(|id| Some(node.group(id)?.scrubber()))
+        {
+            bytes += scrub(scrubber).await;
+        }
+    }
+}
+
+/// Returns the bytes that were read.
+async fn scrub<E: Display + Send + 'static>(
+    read: impl FnOnce() -> Result<u64, E> + Send + 'static,
+) -> u64 {
+    // If no thread can be started, the next round tries again.
+    let read = in_background("scrub", move || Ok(read()))
+        .await
+        .unwrap_or(Ok(0));
+    read.inspect_err(|error| report(error)).unwrap_or(0)
+}
+
+#[derive(Default)]
+pub struct Repairs {
+    is_damaged: bool,
+}
+
+impl Repairs {
+    /// Starts the snapshots and purges that the damaged files still need.
+    pub async fn advance(&mut self, node: &Node) {
+        let purges = node.host.journal.poll_repair();
+        let mut is_damaged = purges.is_some();
+        // If a group has stopped, the code that stopped it cleans up.
+        for (id, upto) in purges.into_iter().flatten() {
+            if let Some(group) = node.group(id) {
+                let _ = group.release(upto).await;
+            }
+        }
+        for group in node.all_groups() {
+            let has_damage = group.has_damaged_snapshot();
+            is_damaged |= has_damage.unwrap_or(self.is_damaged);
+            if has_damage == Some(true) {
+                let _ = group.snapshot().await;
+            }
+        }
+        if self.is_damaged && !is_damaged {
+            info!("all damaged files are replaced");
+        }
+        self.is_damaged = is_damaged;
+        gauge!("flotte_disk_damaged").set(f64::from(u8::from(is_damaged)));
+    }
+}
