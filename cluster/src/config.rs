@@ -41,8 +41,10 @@ pub struct Config {
     pub dns_server: Option<SocketAddr>,
     /// Number of nodes that found the cluster together. `None` means 1, or "never found a cluster" with `join` or `discover`.
     pub bootstrap_expect: Option<u32>,
-    /// Whether a node that is no member any more starts as a new node.
+    /// Whether a node that is no member any more, or whose data is damaged or outdated, starts as a new node.
     pub rejoin: bool,
+    /// Whether the node starts although its data is older than what its peers have seen.
+    pub accept_old_disk: bool,
     /// Maximum number of voters in the meta group.
     pub voters: u32,
     /// Number of session groups, if this node founds the cluster.

@@ -141,14 +141,18 @@ impl Admin {
     }
 }
 
-/// Serves /healthz, and 503 for all else, until the guard is dropped. A recovery may take longer than a liveness probe waits, and
-/// it starts over after a kill.
-pub fn stay_alive(port: &mut ReservedPort, access: &AdminAccess) -> io::Result<DropGuard> {
+/// Serves /healthz, and 503 for all else, until the guard is dropped. A recovery or a quarantine may last longer than a
+/// liveness probe waits. `detail` says what the node is doing.
+pub fn stay_alive(
+    port: &mut ReservedPort,
+    access: &AdminAccess,
+    detail: tokio::sync::watch::Receiver<String>,
+) -> io::Result<DropGuard> {
     port.open(PORT_BACKLOG)?;
     let listener = TcpListener::from_std(port.socket().try_clone()?.into())?;
-    let recovering = || async {
-        let detail = "this node is carrying out `flotte ctl recover`: wait, and see its log";
-        problem::problem(StatusCode::SERVICE_UNAVAILABLE, "Recovering", detail)
+    let recovering = move || {
+        let detail = detail.borrow().clone();
+        async move { problem::problem(StatusCode::SERVICE_UNAVAILABLE, "Recovering", &detail) }
     };
     let routes: Router = Router::new()
         .route("/healthz", get(healthz))

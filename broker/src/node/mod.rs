@@ -3,6 +3,7 @@
 mod leaving;
 mod runtime;
 mod settings;
+mod starting;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,9 +14,7 @@ use flotte_admin::{self as admin, Admin, Controls};
 use flotte_api::Exit;
 use flotte_auth::Authenticator;
 use flotte_auth::acl::Acl;
-use flotte_cluster::handle::{
-    Cluster, FatalError, JournalError, StartError, StoreError, is_recovery_ordered,
-};
+use flotte_cluster::handle::{Cluster, FatalError};
 use flotte_config::log::Format;
 use flotte_config::{Config, Loaded, Sources};
 use flotte_core::activity::{Presence, Ring};
@@ -39,6 +38,7 @@ use crate::local_clients::LocalClients;
 use crate::ports;
 use flotte_core::session::Limits;
 use settings::cluster_config;
+use starting::Starting;
 
 /// How long a node that is Up waits for its replicas to catch up before it accepts clients.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
@@ -125,26 +125,6 @@ fn files(config: &Config) -> Result<Files, Exit> {
     Ok(files)
 }
 
-/// While this guard exists, `stop` exits the process at once, because startup can hang on an address, other nodes or the disk. No
-/// data is lost: every write during startup is safe to interrupt.
-struct Starting(tokio::task::JoinHandle<()>);
-
-impl Starting {
-    fn new(stop: CancellationToken) -> Self {
-        Self(tokio::spawn(async move {
-            stop.cancelled().await;
-            info!("stopped during startup");
-            std::process::exit(Exit::Done as i32);
-        }))
-    }
-}
-
-impl Drop for Starting {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Starts the node and runs it until it stops. Returns `Err` if it did not start.
 async fn serve(
     loaded: Loaded,
@@ -165,18 +145,15 @@ async fn serve(
         error!(%bind, error = %e, "cannot open the admin port");
         Exit::CannotBind
     };
-    let recovers = is_recovery_ordered(&config.node.data_dir);
-    let alive = recovers.then(|| admin::stay_alive(&mut ports.admin, &files.admin));
-    let alive = alive.transpose().map_err(no_admin)?;
     tokio::spawn(metrics::maintain(recorder.clone()));
     let shutdown = CancellationToken::new();
     let local = Arc::new(LocalClients::default());
     let (node_tls, auth, acl) = (files.node_tls, files.auth, files.acl);
     let to_start = cluster_config(&config, ports.cluster, &ports.listeners, node_tls.as_ref());
-    let cluster = Cluster::start(to_start, local.clone(), shutdown.clone())
-        .await
-        .map_err(|e| refused_start(&e))?;
-    drop((starting, alive));
+    let stay_alive =
+        |detail| admin::stay_alive(&mut ports.admin, &files.admin, detail).map_err(no_admin);
+    let cluster = starting::start_cluster(to_start, local.clone(), &shutdown, stay_alive).await?;
+    drop(starting);
     let shared = shared_state(config, cluster.clone(), auth, acl, &ports.listeners);
     let tracer = shared.router.tracer();
     tracer.start(&shared.config, files.collector);
@@ -446,20 +423,5 @@ fn died(death: &FatalError) -> Exit {
         FatalError::State(_) => Exit::DataDirectory,
         // Service managers start the node again after this code.
         FatalError::Refused(_) | FatalError::Rebuildable(_) => Exit::Refused,
-    }
-}
-
-fn refused_start(error: &StartError) -> Exit {
-    error!(%error, "the node does not start");
-    match error {
-        StartError::Net(_) => Exit::CannotBind,
-        StartError::Names(_) => Exit::BadConfiguration,
-        StartError::Store(StoreError::Io(..))
-        | StartError::Payloads(_)
-        | StartError::Journal(JournalError::Dead { .. }) => Exit::DiskFailed,
-        StartError::Store(_)
-        | StartError::Journal(_)
-        | StartError::Group(_)
-        | StartError::Snapshots(_) => Exit::DataDirectory,
     }
 }

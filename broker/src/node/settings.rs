@@ -62,6 +62,7 @@ pub(super) fn cluster_config(
             .filter(|_| cluster.may_found(&config.node.effective_name()))
             .map(u32::from),
         rejoin: cluster.rejoin,
+        accept_old_disk: cluster.accept_old_disk,
         voters: u32::from(cluster.voters),
         session_groups: u32::from(cluster.session_groups_of_a_new_cluster()),
         replication_factor: u32::from(cluster.replication_factor),

@@ -19,6 +19,14 @@ pub struct LogPosition {
     pub term: u64,
 }
 
+/// How far a process of a peer has synced its journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalEnd {
+    pub process: u64,
+    /// The sequence number of the last durable record.
+    pub synced: u64,
+}
+
 /// The role of this replica in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {

@@ -420,7 +420,6 @@ impl Index {
         slots.map(|slot| u64::from(slot.len))
     }
 
-    #[cfg(test)]
     pub(super) fn term(&self, id: GroupId, index: u64) -> Option<u64> {
         let group = self.groups.get(&id)?;
         let at = usize::try_from(index.checked_sub(group.first)?).ok()?;

@@ -40,6 +40,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::thread::JoinHandle;
 
 pub use self::queue::Wake;
@@ -374,7 +375,6 @@ impl Journal {
     }
 
     /// The term of an entry in the log. Never reads the disk.
-    #[cfg(test)]
     pub fn term(&self, group: GroupId, index: u64) -> Option<u64> {
         self.inner
             .shared
@@ -413,6 +413,11 @@ impl Journal {
             self.append(GroupId::META, Vec::new(), Box::new(|_| ()));
         }
         has_capacity
+    }
+
+    /// The sequence number of the last durable record. It rises before a request is done, and never falls, also not by a crash.
+    pub fn synced(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.inner.shared.counters.synced)
     }
 
     /// Counters and sizes.

@@ -80,6 +80,8 @@ pub(super) struct Counters {
     pub(super) disk_reads: AtomicU64,
     /// Bytes available for entries in the active and the spare segment.
     pub(super) capacity: AtomicU64,
+    /// The sequence of the last durable record.
+    pub(super) synced: Arc<AtomicU64>,
 }
 
 pub(super) struct Shared {

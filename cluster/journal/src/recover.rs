@@ -104,6 +104,10 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     let files = Arc::clone(&allocator.files);
     let shared = Arc::new(Shared::new(replay.index, segments, files, config));
     shared.counters.torn_bytes.store(torn, Ordering::Relaxed);
+    shared
+        .counters
+        .synced
+        .store(replay.expected - 1, Ordering::Release);
     let position = Position {
         active,
         sequence: replay.expected,

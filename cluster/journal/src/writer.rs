@@ -375,6 +375,10 @@ impl Writer {
         if self.sync_due.take().is_some() {
             self.sync()?;
             self.synced = self.written;
+            self.shared
+                .counters
+                .synced
+                .store(self.synced, Ordering::Release);
         }
         Ok(())
     }

@@ -143,6 +143,18 @@ impl Session {
         let _ = push.now_or_never();
     }
 
+    /// Tells whether the peer answers now. The caller must apply a timeout.
+    pub async fn is_alive(self: &Arc<Self>) -> bool {
+        // Every version rejects this at once, because it is no request.
+        let call = async {
+            self.send(Body::Error(String::new()), Priority::Now)
+                .await?
+                .wait()
+                .await
+        };
+        call.await != Err(CallError::Unreachable)
+    }
+
     /// Tells whether a response came since the last ping or the last call of this method.
     pub fn take_heard(&self) -> bool {
         self.heard.swap(false, Ordering::Relaxed)
@@ -216,7 +228,7 @@ mod tests {
     #[tokio::test]
     async fn bulk_waits_for_answers_and_other_requests_pass_it() {
         let config = NetConfig::default();
-        let (queue, _frames) = outbox::channel(config.outbox_limits());
+        let (queue, _frames) = outbox::channel(config.outbox_limits(), Arc::default());
         let session = Arc::new(Session::new(
             flotte_proto::Hello::default().into(),
             queue,

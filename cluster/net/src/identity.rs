@@ -2,11 +2,13 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::Hello;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Version of the protocol between nodes. A peer with a different version is rejected.
@@ -37,6 +39,10 @@ pub struct Identity {
     process: u64,
     /// The cluster's feature level, or 0 if unknown. A change needs no new handshake, because all current members support it.
     cluster_level: AtomicU32,
+    /// The last durable record of the journal.
+    pub(super) synced: Arc<AtomicU64>,
+    /// `None` if peers need not check the age of this node's disk.
+    synced_at_start: Mutex<Option<u64>>,
 }
 
 /// The part of an identity that changes.
@@ -61,6 +67,8 @@ impl Identity {
             known: FeatureLevel::KNOWN,
             process: 0,
             cluster_level: AtomicU32::new(0),
+            synced: Arc::default(),
+            synced_at_start: Mutex::default(),
         }
     }
 
@@ -83,6 +91,21 @@ impl Identity {
     /// Sets the random number that identifies this process.
     pub fn of_process(self, process: u64) -> Self {
         Self { process, ..self }
+    }
+
+    /// Makes this node report how far its journal is synced.
+    pub fn with_journal(self, synced: Arc<AtomicU64>) -> Self {
+        let synced_at_start = Mutex::new(Some(synced.load(Ordering::Acquire)));
+        Self {
+            synced,
+            synced_at_start,
+            ..self
+        }
+    }
+
+    /// Makes peers accept this process even if its journal began below what they have seen.
+    pub fn trust_disk(&self) {
+        self.synced_at_start.lock().take();
     }
 
     /// The random number that identifies this process.
@@ -144,6 +167,7 @@ impl Identity {
             feature_level: self.known.number(),
             cluster_level: self.cluster_level.load(Ordering::Relaxed),
             meant_for: 0,
+            synced_at_start: *self.synced_at_start.lock(),
             process: self.process,
             zone: self.zone.clone(),
             ip: self.ip.map(|ip| ip.to_string()).unwrap_or_default(),
@@ -166,6 +190,7 @@ pub struct PeerIdentity {
     /// 0 while the peer belongs to no cluster.
     pub cluster_id: u64,
     pub incarnation: u64,
+    pub process: u64,
     pub name: String,
     pub advertise: String,
 }
@@ -176,6 +201,7 @@ impl From<Hello> for PeerIdentity {
             node_id: NodeId(hello.node_id),
             cluster_id: hello.cluster_id,
             incarnation: hello.incarnation,
+            process: hello.process,
             name: hello.name,
             advertise: hello.advertise,
         }
@@ -266,7 +292,7 @@ fn check_node_id(caller: &Hello, callee: &Hello, expected: NodeId) -> Result<(),
 }
 
 /// Formats a node for error messages.
-struct Named<'a>(&'a Hello);
+pub(super) struct Named<'a>(pub &'a Hello);
 
 impl fmt::Display for Named<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,6 +12,7 @@ mod calls;
 mod connection;
 mod connector;
 mod diagnosis;
+mod disk_copies;
 mod first_message;
 mod identity;
 mod last_ips;
@@ -34,6 +35,7 @@ use std::time::Duration;
 
 pub use calls::Answer;
 pub use diagnosis::Diagnosis;
+pub use disk_copies::JournalEnds;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::tls::Tls;
 use flotte_proto::envelope::Body;

@@ -80,6 +80,7 @@ pub(super) async fn open(
         CallError::Unreachable
     };
     let channel = shared
+        .config
         .connect(address, Pinger::Http2)
         .await
         .map_err(unreachable)?;

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use flotte_proto::envelope::Body;
 use flotte_proto::node_client::NodeClient;
-use flotte_proto::{ProbeRequest, ProbeResponse};
+use flotte_proto::{DiskCopy, Hello, ProbeRequest, ProbeResponse};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -20,11 +20,12 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::{Channel, Endpoint};
 
 use super::connector::Connector;
+use super::outbox::{self, Frames, Outbox};
 use super::peer::Peer;
 use super::pings::{LARGE_FROM, Pinger};
 use super::{
-    Answer, CallError, Diagnosis, Handler, Identity, LastIps, NetConfig, NetError, NodeId,
-    OutboundLink, Priority, link, listener,
+    Answer, CallError, Diagnosis, Handler, Identity, JournalEnds, LastIps, NetConfig, NetError,
+    NodeId, OutboundLink, Priority, link, listener,
 };
 
 /// The connections to all peers, and the cluster port. Clones share one transport.
@@ -55,12 +56,17 @@ pub(super) struct Shared {
     pub(super) handler: Arc<dyn Handler>,
     /// Stops all tasks.
     pub(super) shutdown: CancellationToken,
+    /// Stops all streams. Probes go on.
+    pub(super) streams: CancellationToken,
+    /// Why `streams` was cancelled before the shutdown.
+    pub(super) isolation: OnceLock<String>,
     pub(super) tasks: TaskTracker,
     /// Runs all tasks of the transport, even if another runtime starts them.
     runtime: Handle,
     /// Peers to call, set by the membership code. Bounded by the number of members.
     pub(super) peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     pub(super) last_ips: LastIps,
+    pub(super) journal_ends: JournalEnds,
     /// Incremented when an outbound control stream connects or disconnects.
     pub(super) changes: watch::Sender<u64>,
     /// Inbound streams, at most one of each kind for each node. Bounded by the number of members and stranger connections.
@@ -97,11 +103,14 @@ impl Network {
             config,
             identity,
             handler,
+            streams: shutdown.child_token(),
+            isolation: OnceLock::new(),
             shutdown,
             tasks: TaskTracker::new(),
             runtime: Handle::current(),
             peers: RwLock::new(HashMap::new()),
             last_ips: LastIps::default(),
+            journal_ends: JournalEnds::default(),
             changes: watch::Sender::new(0),
             callers: Mutex::default(),
             caller_changes: watch::Sender::new(0),
@@ -119,14 +128,14 @@ impl Network {
     /// each connection. An address of an older incarnation is ignored. An address of the same incarnation is used only while
     /// there is no stream. A different address of a newer incarnation causes a reconnect.
     pub fn set_peer(&self, id: NodeId, address: &str, incarnation: u64) {
-        if id == self.shared.identity.node_id() || self.shared.shutdown.is_cancelled() {
+        if id == self.shared.identity.node_id() || self.shared.streams.is_cancelled() {
             return;
         }
         let mut peers = self.shared.peers.write();
         match peers.get(&id) {
             Some(peer) => peer.set_address(address, incarnation),
             None => {
-                let peer = Peer::new(id, address, incarnation, self.shared.shutdown.child_token());
+                let peer = Peer::new(id, address, incarnation, self.shared.streams.child_token());
                 peers.insert(id, Arc::clone(&peer));
                 self.shared.spawn(peer.run(Arc::clone(&self.shared)));
             }
@@ -137,6 +146,7 @@ impl Network {
     /// Returns the incarnation whose stream broke last, and its last sign of life.
     pub fn remove_peer(&self, id: NodeId) -> Option<(u64, Instant)> {
         self.shared.last_ips.remove(id);
+        self.shared.journal_ends.remove(id);
         let peer = self.shared.peers.write().remove(&id)?;
         peer.stop();
         *peer.lost.lock()
@@ -145,6 +155,32 @@ impl Network {
     /// The addresses at which peers are called if their names lead nowhere.
     pub fn last_ips(&self) -> &LastIps {
         &self.shared.last_ips
+    }
+
+    pub fn journal_ends(&self) -> &JournalEnds {
+        &self.shared.journal_ends
+    }
+
+    /// Tells whether a process of this cluster runs on a copy of a peer's disk.
+    pub async fn disk_copy(&self, theirs: &Hello) -> Option<DiskCopy> {
+        self.shared.disk_copy(theirs).await
+    }
+
+    /// Ends all control streams and inbound links, and refuses new ones until the process ends. The first reason is kept.
+    pub fn isolate(&self, why: String) {
+        let _ = self.shared.isolation.set(why);
+        self.shared.streams.cancel();
+    }
+
+    /// The reason of [`Network::isolate`].
+    pub fn isolation(&self) -> Option<&str> {
+        self.shared.isolation.get().map(String::as_str)
+    }
+
+    /// Resolves with the reason of [`Network::isolate`], or with `None` at the shutdown.
+    pub async fn isolated(&self) -> Option<&str> {
+        self.shared.streams.cancelled().await;
+        self.isolation()
     }
 
     /// The peers that were set, and whether each can be called now.
@@ -250,26 +286,7 @@ impl Network {
         request: ProbeRequest,
         limit: Duration,
     ) -> BoxFuture<'a, Result<ProbeResponse, CallError>> {
-        Box::pin(async move {
-            let probe = async {
-                let channel =
-                    self.shared
-                        .connect(address, Pinger::Http2)
-                        .await
-                        .map_err(|text| {
-                            tracing::debug!(address, error = text, "cannot probe");
-                            CallError::Unreachable
-                        })?;
-                NodeClient::new(channel)
-                    .probe(request)
-                    .await
-                    .map(tonic::Response::into_inner)
-                    .map_err(|status| CallError::Remote(status.message().to_owned()))
-            };
-            timeout(limit, probe)
-                .await
-                .unwrap_or(Err(CallError::Timeout))
-        })
+        Box::pin(self.shared.config.probe(address, request, limit))
     }
 
     /// Diagnoses why no node answers at `host:port`.
@@ -319,22 +336,12 @@ impl Network {
 }
 
 impl Shared {
-    /// Opens a new connection to `host:port`. The error is a human-readable text.
-    pub(super) async fn connect(&self, address: &str, pinger: Pinger) -> Result<Channel, String> {
-        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| format!("invalid address {address:?}: {}", chain(&error)))?
-            .connect_timeout(self.config.connect_timeout)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW);
-        if pinger == Pinger::Http2 {
-            endpoint = endpoint
-                .http2_keep_alive_interval(self.config.keep_alive_interval)
-                .keep_alive_timeout(self.config.keep_alive_timeout)
-                .keep_alive_while_idle(true);
-        }
-        let connector = Connector::new(&self.config);
-        let connected = endpoint.connect_with_connector(connector).await;
-        connected.map_err(|error| chain(&error))
+    /// Makes the outbound half of a control stream.
+    pub(super) fn outbox(&self) -> (Outbox, Frames) {
+        outbox::channel(
+            self.config.outbox_limits(),
+            Arc::clone(&self.identity.synced),
+        )
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -356,6 +363,49 @@ impl Shared {
     pub(super) fn changed(&self) {
         self.changes
             .send_modify(|count| *count = count.wrapping_add(1));
+    }
+}
+
+impl NetConfig {
+    /// Like [`Network::probe`], for a node whose cluster port is closed.
+    pub async fn probe(
+        &self,
+        address: &str,
+        request: ProbeRequest,
+        limit: Duration,
+    ) -> Result<ProbeResponse, CallError> {
+        let probe = async {
+            let channel = self.connect(address, Pinger::Http2).await.map_err(|text| {
+                tracing::debug!(address, error = text, "cannot probe");
+                CallError::Unreachable
+            })?;
+            NodeClient::new(channel)
+                .probe(request)
+                .await
+                .map(tonic::Response::into_inner)
+                .map_err(|status| CallError::Remote(status.message().to_owned()))
+        };
+        timeout(limit, probe)
+            .await
+            .unwrap_or(Err(CallError::Timeout))
+    }
+
+    /// Opens a new connection to `host:port`. The error is a human-readable text.
+    pub(super) async fn connect(&self, address: &str, pinger: Pinger) -> Result<Channel, String> {
+        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| format!("invalid address {address:?}: {}", chain(&error)))?
+            .connect_timeout(self.connect_timeout)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        if pinger == Pinger::Http2 {
+            endpoint = endpoint
+                .http2_keep_alive_interval(self.keep_alive_interval)
+                .keep_alive_timeout(self.keep_alive_timeout)
+                .keep_alive_while_idle(true);
+        }
+        let connector = Connector::new(self);
+        let connected = endpoint.connect_with_connector(connector).await;
+        connected.map_err(|error| chain(&error))
     }
 }
 

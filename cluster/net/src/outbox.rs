@@ -7,6 +7,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use flotte_cluster_base::task::TURNS;
@@ -66,6 +67,8 @@ pub struct Frames {
     /// Number of yields since the first held envelope arrived.
     turns: u8,
     sent: Sent,
+    /// The last durable record of the local journal.
+    synced: Arc<AtomicU64>,
 }
 
 /// Metrics, summed over all control streams.
@@ -89,7 +92,7 @@ impl fmt::Debug for Sent {
     }
 }
 
-pub fn channel(limits: OutboxLimits) -> (Outbox, Frames) {
+pub fn channel(limits: OutboxLimits, synced: Arc<AtomicU64>) -> (Outbox, Frames) {
     let (sender, receiver) = mpsc::channel(limits.envelopes_max.max(1));
     let outbox = Outbox {
         queue: sender,
@@ -103,6 +106,7 @@ pub fn channel(limits: OutboxLimits) -> (Outbox, Frames) {
         held_bytes: 0,
         turns: 0,
         sent: Sent::new(),
+        synced,
     };
     (outbox, frames)
 }
@@ -163,7 +167,8 @@ impl Frames {
         }
         self.sent.frames.increment(1);
         self.sent.envelopes.increment(envelopes.len() as u64);
-        Some(ControlFrame { envelopes })
+        let synced = self.synced.load(Ordering::Acquire);
+        Some(ControlFrame { envelopes, synced })
     }
 }
 
@@ -219,7 +224,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_frame_takes_queued_envelopes_up_to_its_size() {
-        let (outbox, mut frames) = channel(LIMITS);
+        let (outbox, mut frames) = channel(LIMITS, Arc::default());
         for call in 1..=4 {
             outbox.push(envelope(call, 20)).await.unwrap();
         }
@@ -240,7 +245,7 @@ mod tests {
 
     #[tokio::test]
     async fn deferrable_envelopes_are_batched_after_yielding() {
-        let (outbox, mut frames) = channel(LIMITS);
+        let (outbox, mut frames) = channel(LIMITS, Arc::default());
         outbox.push(deferrable(1)).await.unwrap();
         for call in 2..=u64::from(TURNS) {
             assert!(frames.next().now_or_never().is_none());
@@ -257,7 +262,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_urgent_envelope_flushes_the_queue_at_once() {
-        let (outbox, mut frames) = channel(LIMITS);
+        let (outbox, mut frames) = channel(LIMITS, Arc::default());
         outbox.push(deferrable(1)).await.unwrap();
         assert!(frames.next().now_or_never().is_none());
         outbox.push(envelope(2, 5)).await.unwrap();
@@ -270,7 +275,7 @@ mod tests {
 
     #[tokio::test]
     async fn queued_bytes_are_bounded_and_released_with_the_frame() {
-        let (outbox, mut frames) = channel(LIMITS);
+        let (outbox, mut frames) = channel(LIMITS, Arc::default());
         outbox.push(envelope(1, 70)).await.unwrap();
         let mut second = Box::pin(outbox.push(envelope(2, 70)));
         assert!(second.as_mut().now_or_never().is_none(), "no room yet");
@@ -280,7 +285,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_envelope_over_the_queue_capacity_is_sent_alone() {
-        let (outbox, mut frames) = channel(LIMITS);
+        let (outbox, mut frames) = channel(LIMITS, Arc::default());
         outbox.push(envelope(1, 150)).await.unwrap();
         assert!(outbox.push(envelope(2, 1)).now_or_never().is_none());
         assert_eq!(frames.next().await.unwrap().envelopes.len(), 1);
@@ -292,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_dropped_reader_ends_the_queue() {
-        let (outbox, frames) = channel(LIMITS);
+        let (outbox, frames) = channel(LIMITS, Arc::default());
         drop(frames);
         outbox.closed().await;
         assert_eq!(outbox.push(envelope(1, 1)).await, Err(PushError::Closed));

@@ -32,7 +32,7 @@ use super::calls::Session;
 use super::last_ips::with_ip;
 use super::network::{Shared, chain};
 use super::pings::{LinkCount, Pinger, until_silent};
-use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, identity, outbox};
+use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, identity};
 
 /// How long the name of a peer gets before its last IP address is tried. A former address often gives no answer at all.
 const NAME_PATIENCE: Duration = Duration::from_millis(300);
@@ -251,10 +251,13 @@ impl Peer {
         };
         let connect = |detour: Option<SocketAddr>| async move {
             let Some(address) = detour else {
-                return (detour, shared.connect(advertised, pinger).await);
+                return (detour, shared.config.connect(advertised, pinger).await);
             };
             tokio::time::sleep(NAME_PATIENCE).await;
-            (detour, shared.connect(&address.to_string(), pinger).await)
+            (
+                detour,
+                shared.config.connect(&address.to_string(), pinger).await,
+            )
         };
         let detour = ip.and_then(|ip| with_ip(advertised, ip));
         let mut channels =
@@ -297,7 +300,7 @@ impl Peer {
     ) -> Result<Established, Failure> {
         let channel = channel.map_err(Failure::Unreachable)?;
         let ours = shared.identity.hello_to(self.id);
-        let (queue, frames) = outbox::channel(shared.config.outbox_limits());
+        let (queue, frames) = shared.outbox();
         let hello = Envelope {
             call: 0,
             body: Some(Body::Hello(ours.clone())),
@@ -315,9 +318,8 @@ impl Peer {
             .into_inner();
         let (theirs, first) = first_answer(&mut answers).await?;
         identity::check_callee(&ours, &theirs, self.id).map_err(Failure::Refused)?;
-        let checked = self.check_incarnation(&theirs);
-        let checked = checked.and_then(|()| shared.handler.check_incarnation(&theirs));
-        checked.map_err(Failure::Refused)?;
+        shared.check_age(&theirs).map_err(Failure::Refused)?;
+        shared.journal_ends.handle_admitted(&theirs);
         let peer = PeerIdentity::from(theirs);
         let session = Arc::new(Session::new(peer, queue, shared.config.calls_max));
         Ok(Established {
@@ -381,7 +383,10 @@ impl Peer {
                 _ = address.changed() => break (Retry::Now, "the address changed".to_owned()),
             };
             match frame {
-                Ok(Some(frame)) => session.answered_all(frame.envelopes),
+                Ok(Some(frame)) => {
+                    shared.journal_ends.handle_frame(peer, frame.synced);
+                    session.answered_all(frame.envelopes);
+                }
                 Ok(None) => break (Retry::AfterBackoff, "the peer ended the stream".to_owned()),
                 Err(status) => break (Retry::AfterBackoff, chain(&status)),
             }

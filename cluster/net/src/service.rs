@@ -23,7 +23,7 @@ use super::connection::Caller;
 use super::first_message::turned_away;
 use super::link::{FRAMES_MAX, InboundFrames, Queue};
 use super::network::{Kind, Shared, chain};
-use super::outbox::{self, Outbox, PushError};
+use super::outbox::{Outbox, PushError};
 use super::{
     InboundLink, NO_MEMBER_YET, NodeId, PeerIdentity, Priority, UNKNOWN_REQUEST, identity,
 };
@@ -57,8 +57,9 @@ impl Service {
     }
 
     /// Checks whether a node may open a stream. The error is sent to that node.
-    fn admit(&self, theirs: &Hello) -> Result<(), String> {
-        let admitted = admit(&self.shared, theirs);
+    async fn admit(&self, theirs: &Hello) -> Result<(), String> {
+        let unique = self.shared.check_unique(theirs).await;
+        let admitted = unique.and_then(|()| admit(&self.shared, theirs));
         let mut refusals = self.refusals.lock();
         match &admitted {
             Ok(()) => {
@@ -88,15 +89,16 @@ impl Service {
     }
 
     /// Admits and registers a stream. Cancels the node's previous stream of the same kind.
-    fn register(
+    async fn register(
         &self,
         theirs: &Hello,
         kind: Kind,
         caller: Option<Caller>,
     ) -> Result<Registration, String> {
-        self.admit(theirs)?;
+        self.admit(theirs).await?;
+        self.shared.journal_ends.handle_admitted(theirs);
         let stream = (NodeId(theirs.node_id), kind);
-        let token = self.shared.shutdown.child_token();
+        let token = self.shared.streams.child_token();
         {
             let mut streams = self.shared.callers.lock();
             if let Some(older) = streams.insert(stream, token.clone()) {
@@ -139,11 +141,11 @@ impl Service {
             .for_each(|caller| caller.complete(&mut theirs));
         let peer = NodeId(theirs.node_id);
         let shown = theirs.clone();
-        let registration = match self.register(&theirs, Kind::Control, caller) {
+        let registration = match self.register(&theirs, Kind::Control, caller).await {
             Ok(registration) => registration,
             Err(why) => return refuse_control(why),
         };
-        let (queue, frames) = outbox::channel(self.shared.config.outbox_limits());
+        let (queue, frames) = self.shared.outbox();
         let inbound = Inbound {
             shared: Arc::clone(&self.shared),
             peer: PeerIdentity::from(theirs.clone()),
@@ -179,7 +181,7 @@ impl Service {
         let Some(theirs) = first.hello.clone() else {
             return refuse_link("the link does not begin with a handshake".to_owned());
         };
-        let registration = match self.register(&theirs, Kind::Link, caller) {
+        let registration = match self.register(&theirs, Kind::Link, caller).await {
             Ok(registration) => registration,
             Err(why) => return refuse_link(why),
         };
@@ -246,9 +248,10 @@ impl Node for Service {
 
 fn admit(shared: &Shared, theirs: &Hello) -> Result<(), String> {
     identity::check_caller(&shared.identity.hello(), theirs)?;
-    let known = shared.peers.read().get(&NodeId(theirs.node_id)).cloned();
-    known.map_or(Ok(()), |peer| peer.check_incarnation(theirs))?;
-    shared.handler.check_incarnation(theirs)?;
+    if let Some(why) = shared.isolation.get() {
+        return Err(format!("the called node is in quarantine: {why}"));
+    }
+    shared.check_age(theirs)?;
     shared.handler.accept(theirs)
 }
 
@@ -260,6 +263,7 @@ fn refuse_control(why: String) -> Replies<ControlFrame> {
     };
     let frame = ControlFrame {
         envelopes: vec![refusal],
+        synced: 0,
     };
     futures::stream::iter([Ok(frame)]).boxed()
 }
@@ -362,6 +366,9 @@ impl Inbound {
             match frame {
                 Ok(Some(frame)) => {
                     registration.judge();
+                    self.shared
+                        .journal_ends
+                        .handle_frame(&self.peer, frame.synced);
                     for envelope in frame.envelopes {
                         self.dispatch(envelope).await;
                     }

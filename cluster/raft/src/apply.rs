@@ -219,6 +219,7 @@ impl Applier {
             }
         };
         self.last = Some(id);
+        self.snapshots.history.lock().handle_commit(id);
         self.progress.count(bytes);
         // Update before the reply, because its receiver may read the state at once.
         self.progress.applied.store(id.index, Ordering::Release);
@@ -302,6 +303,7 @@ impl RaftStateMachine<Types> for Applier {
             machine
                 .restore(index, &mut snapshot.state())
                 .map_err(io::Error::other)?;
+            snapshots.history.lock().handle_snapshot(&snapshot.history);
             snapshots.set_live(machine.live_bytes());
             Ok(())
         })

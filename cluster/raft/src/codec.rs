@@ -278,6 +278,7 @@ pub fn meta_out(group: u32, meta: &SnapshotMeta) -> proto::SnapshotMeta {
         last: meta.last_log_id.as_ref().map(log_id_out),
         membership_id: meta.last_membership.log_id().as_ref().map(log_id_out),
         membership: Some(membership_out(meta.last_membership.membership())),
+        term_starts: Vec::new(),
     }
 }
 

@@ -1,6 +1,8 @@
 //! The resources that all groups of a node share, and the cleanup of a replica whose group has moved away.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use flotte_cluster_base::fatal::FatalSignal;
 use flotte_cluster_base::id::{GroupId, NodeId};
@@ -21,6 +23,8 @@ pub struct Host {
     pub snapshots: SnapshotStore,
     pub network: Network,
     pub fatal: FatalSignal,
+    /// The last commits that the previous run has saved. They only serve to find a fork.
+    pub commits: Arc<BTreeMap<GroupId, LogPosition>>,
 }
 
 impl Host {

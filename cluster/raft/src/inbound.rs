@@ -10,6 +10,7 @@ use std::time::Duration;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_journal::Journal;
+use flotte_cluster_net::Network;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;
@@ -17,13 +18,14 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::VoteRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use tokio::sync::Mutex;
 use tokio::task::coop::unconstrained;
 
 use super::apply::{Raft, blocking, library_snapshot};
 use super::codec::{self, Malformed};
 use super::host::Host;
+use super::log::LogStore;
 use super::rounds::Rounds;
 use super::snapshot::{GroupSnapshots, Staged};
 use super::snapshot_writers::passes_sync;
@@ -37,11 +39,16 @@ const DISK_FULL_PAUSE: Duration = Duration::from_millis(300);
 /// Disk space that must stay free in addition to a received snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
+/// A leader that has been in contact within this time counts as working.
+const WORKS_WITHIN: Duration = Duration::from_secs(1);
+const FORKED: &str = "this node has committed another history";
+
 /// The callee's side of a group.
 pub struct Inbound {
     /// The append requests that this replica has accepted.
     pub heard: Rounds,
     journal: Journal,
+    network: Network,
     group: GroupId,
     raft: Raft,
     snapshots: Arc<GroupSnapshots>,
@@ -75,6 +82,7 @@ impl Inbound {
             heard: Rounds::default(),
             seen,
             journal: host.journal.clone(),
+            network: host.network.clone(),
             group,
             raft,
             snapshots,
@@ -92,6 +100,9 @@ impl Inbound {
         let this = Arc::clone(self);
         let group = self.group.0;
         let answering: BoxFuture<'static, Result<Response, String>> = match request.request {
+            _ if self.network.isolation().is_some() => {
+                futures::future::ready(Err(FORKED.to_owned())).boxed()
+            }
             Some(Request::Append(request)) => started(async move { this.append(request).await }),
             Some(Request::Vote(request)) => async move { this.vote(request).await }.boxed(),
             Some(Request::PreVote(request)) => async move { this.pre_vote(request).await }.boxed(),
@@ -117,6 +128,9 @@ impl Inbound {
 
     async fn append(&self, request: proto::AppendRequest) -> Result<Response, String> {
         let request = codec::append_in(request).map_err(text)?;
+        if self.is_fork(&request) {
+            return Err(self.refuse_fork(request.vote));
+        }
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             EntryPayload::Normal(command) => command.data.len(),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
@@ -131,6 +145,41 @@ impl Inbound {
             self.heard.note(began);
         }
         Ok(Response::Append(codec::appended_out(result)))
+    }
+
+    /// Tells whether the sender's log lacks an entry that this replica knows as committed.
+    fn is_fork(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        let history = self.snapshots.history.lock();
+        if request.leader_commit.is_some_and(|id| history.excludes(id)) {
+            return true;
+        }
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let differs = entries
+            .chain(request.prev_log_id)
+            .any(|id| history.excludes(id));
+        // A deposed leader may still send entries that were never committed. The vote in the library's metrics can be old.
+        let is_current = || {
+            let stored = LogStore::new(self.group, self.journal.clone()).stored_vote();
+            matches!(stored, Ok(Some((ours, _))) if ours.leader_id.term <= request.vote.leader_id.term)
+        };
+        differs && is_current()
+    }
+
+    /// Cuts this node off, so that no group overwrites its data. A replica that works with another leader stays: that leader's
+    /// requests make the sender cut itself off. Returns the answer for the sender.
+    fn refuse_fork(&self, theirs: Vote) -> String {
+        let (group, metrics) = (self.group, self.raft.metrics());
+        let ours = metrics.borrow_watched();
+        let leads = ours
+            .last_quorum_acked
+            .as_ref()
+            .is_some_and(|at| openraft::Instant::elapsed(&**at) < WORKS_WITHIN);
+        if ours.vote == theirs || !(leads || self.heard.began_within(WORKS_WITHIN)) {
+            self.network.isolate(format!(
+                "it holds committed entries of group {group} that the leader lacks"
+            ));
+        }
+        FORKED.to_owned()
     }
 
     /// Decodes a vote request. Rejects a candidate whose log is behind the log that was removed from this replica.
@@ -257,6 +306,14 @@ impl Inbound {
         let stored = blocking(move || Ok(snapshots.check(staged)?))
             .await
             .map_err(text)?;
+        if self
+            .snapshots
+            .history
+            .lock()
+            .contradicts(&stored.file.history)
+        {
+            return Err(self.refuse_fork(vote));
+        }
         let snapshot = library_snapshot(stored);
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         Ok(installed.map_err(text)?.vote)

@@ -16,6 +16,7 @@ mod codec;
 mod config;
 mod group;
 mod heartbeats;
+mod history;
 mod holds;
 mod host;
 mod inbound;

@@ -1,7 +1,7 @@
 //! The consensus log of one group, in the journal.
 //!
-//! An entry is a journal record with the same index and term. The record's data is the encoded payload. The commit index is not
-//! stored: after a restart, a replica learns it from the leader or through an election. A node serves no clients before its
+//! An entry is a journal record with the same index and term. The record's data is the encoded payload. The library gets no
+//! stored commit index: after a restart, a replica learns it from the leader or through an election. A node serves no clients before its
 //! replica has caught up.
 //!
 //! A group with one member may commit lazy entries before their sync. No other replica may ever see such an entry unsynced,
@@ -22,6 +22,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::codec;
+use super::history::History;
 use super::types::{Command, Entry, LogId, Types, Vote};
 
 /// Bytes in one journal read, and so roughly in one append request. A read returns at least one entry, whatever its size.
@@ -78,7 +79,7 @@ impl LogStore {
         })
     }
 
-    fn stored_vote(&self) -> io::Result<Option<(Vote, Option<LogId>)>> {
+    pub(super) fn stored_vote(&self) -> io::Result<Option<(Vote, Option<LogId>)>> {
         let vote = self.journal.vote(self.group);
         Ok(vote.map(codec::decode_vote).transpose()?)
     }
@@ -101,6 +102,18 @@ impl LogStore {
         let purged = self.journal.purged(self.group);
         let last = last.or(purged.map(|boundary| (boundary.index, boundary.term)));
         last.map(|(index, term)| codec::log_id(term, index))
+    }
+
+    /// Adds the entries up to `commit` to the history of the snapshot. After a power cut the log may end before `commit`.
+    pub(super) fn extend_history(&self, history: &mut History, commit: LogPosition) {
+        let id_at = |index: u64| Some(codec::log_id(self.journal.term(self.group, index)?, index));
+        let end = commit.index.min(self.last_id().map_or(0, |id| id.index));
+        if id_at(end) == Some(codec::log_id(commit.term, end)) {
+            let next = history.last().map_or(0, |id| id.index + 1);
+            (next..=end)
+                .map_while(id_at)
+                .for_each(|id| history.handle_commit(id));
+        }
     }
 
     /// Saves the id of the last entry with the vote. Call this before the log is removed.

@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 
 use super::codec;
 use super::log::{LogStore, READ_BYTES};
-use super::snapshot::SnapshotStore;
+use super::snapshot::{SnapshotError, SnapshotStore};
 use super::types::{Membership, NodeInfo, SnapshotMeta, StoredMembership, Vote};
 
 /// Like [`INDEX_STEP`], for terms.
@@ -35,6 +35,17 @@ impl Replicas {
             index: last.index,
             term: *last.leader_id,
         })
+    }
+
+    /// Checks the snapshots of all logs, so that a start finds damage before any replica votes. Blocks.
+    pub fn verify_snapshots(&self) -> Result<(), SnapshotError> {
+        let groups = self.journal.groups().into_iter();
+        groups
+            .filter(|group| self.log_end(*group).is_some())
+            .try_for_each(|group| {
+                let purged = self.journal.purged(group).map(|boundary| boundary.index);
+                self.snapshots.verify(group, purged)
+            })
     }
 
     /// The position at which all logs of the recovered cluster start.

@@ -82,7 +82,7 @@ use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
     Absence, Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions,
     Membership, NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan,
-    ReshapeError, Restorer, Shape, StartError, State, Status, groups_named,
+    ReshapeError, Restorer, Shape, StartError, State, Status, groups_named, heal,
 };
 use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
 

@@ -164,6 +164,7 @@ mod tests {
 
     fn caller(id: u64) -> PeerIdentity {
         PeerIdentity {
+            process: 1,
             node_id: NodeId(id),
             cluster_id: 7,
             incarnation: 3,

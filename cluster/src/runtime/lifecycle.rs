@@ -44,6 +44,8 @@ use super::members::unfit_groups::judge_moves;
 use super::members::zone::name_zone;
 use super::node::Node;
 use super::proposals::ToLeader;
+use super::quarantine::observations::{save_observations, sync_observations};
+use super::quarantine::probes::guard_fork;
 use super::route_sweep::sweep_routes;
 use super::scrub::run_scrubs;
 use super::status::comparisons::Comparer;
@@ -117,6 +119,8 @@ impl Runtime {
         spawn_until(end, probe_quorums(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
         spawn_until(end, run_scrubs(Arc::clone(node)));
+        spawn_until(end, save_observations(Arc::clone(node)));
+        spawn_until(end, guard_fork(Arc::clone(node)));
         spawn_until(end, judge_moves(Arc::clone(node)));
         spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {
@@ -333,6 +337,8 @@ impl Runtime {
             "up"
         );
         self.node.progress("up");
+        // A majority has accepted this process. A peer that refused it now would only cut itself off.
+        self.node.identity.trust_disk();
         *self.node.incarnation.write() = Some(Arc::clone(&incarnation));
         self.node
             .incarnations
@@ -420,5 +426,6 @@ impl Runtime {
             group.shutdown().await;
         }
         self.node.host.journal.shutdown();
+        sync_observations(&self.node).await;
     }
 }

@@ -1,7 +1,7 @@
 //! The tasks, timers and calls that drive the pure cores. This module does the IO and ordering; the cores decide.
 //!
 //! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients`, `devices` and `backup`, then `status`,
-//! `recovery`, `lifecycle`, `inbound` and `start`.
+//! `recovery`, `quarantine`, `lifecycle`, `inbound` and `start`.
 
 mod backlog_limits;
 mod backup;
@@ -18,6 +18,7 @@ mod lifecycle;
 mod members;
 mod node;
 mod proposals;
+mod quarantine;
 mod recovery;
 mod remote_replicas;
 mod route_sweep;
@@ -52,6 +53,7 @@ pub use members::probes::Membership;
 pub use members::shape::{Copying, PlacedGroup, ReshapeError, Shape};
 pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
+pub use quarantine::healing::heal;
 pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};
 pub use start::{StartError, start};
 pub use status::absence::Absence;

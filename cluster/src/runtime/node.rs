@@ -14,6 +14,7 @@ use flotte_cluster_state::group::{GroupMachine, PayloadDir};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
 use flotte_cluster_store::Store;
+use flotte_cluster_store::quarantine::{Cause, Quarantine};
 use flotte_proto::{Member, ProbeRequest};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -25,6 +26,7 @@ use super::captures::Captures;
 use super::devices::Devices;
 use super::incarnation::Incarnation;
 use super::members::unfit_groups::Verdicts;
+use super::quarantine::probes::Reports;
 use super::remote_replicas::RemoteReads;
 use crate::config::Config;
 use crate::disk_space::Usage;
@@ -66,6 +68,8 @@ pub enum LogKey {
     SilentGroup(GroupId),
     /// The local replica of a group differs from that of its leader.
     Differs(GroupId),
+    /// A member is in quarantine, or another process has its id.
+    BadDisk(NodeId),
 }
 
 /// What a node keeps for the recovery from a lost majority.
@@ -95,6 +99,8 @@ impl Recovery {
 #[derive(Debug, Default)]
 pub struct Disk {
     pub is_full: AtomicBool,
+    /// A damaged file is not replaced yet.
+    pub is_damaged: AtomicBool,
     /// This node is sending its clients to other nodes that have disk space.
     pub sheds: AtomicBool,
     pub usage: Mutex<Usage>,
@@ -164,6 +170,7 @@ pub struct Node {
     /// The memory that this node has for retained messages; 0 means no limit. The upkeep reports a change to the cluster.
     pub retained_budget: AtomicU64,
     pub disk: Disk,
+    pub disk_reports: Reports,
     pub backlogs: Backlogs,
     pub verdicts: Verdicts,
     pub recovery: Recovery,
@@ -271,11 +278,24 @@ impl Node {
             // During shutdown this is expected: proposals after the node's final command are rejected too.
             return;
         }
+        // With `cluster.rejoin`, the record below would make the next start leave a quarantine without any check.
+        if self.fork().is_some() || self.host.fatal.reason().is_some() {
+            return;
+        }
         let why = why.into();
         if let Err(error) = self.store.set_refused(&why) {
             warn!(%error, "cannot record on disk that the cluster refuses this node");
         }
         self.die(FatalError::Refused(why));
+    }
+
+    /// Set if this node holds commits that its cluster has lost.
+    pub fn fork(&self) -> Option<Quarantine> {
+        let why = self.network.isolation()?.to_owned();
+        Some(Quarantine {
+            cause: Cause::Forked,
+            why,
+        })
     }
 
     pub fn progress(&self, what: impl Into<String>) {
@@ -303,6 +323,7 @@ impl Node {
         ProbeRequest {
             hello: Some(self.identity.hello()),
             bootstrap_expect,
+            quarantine: self.fork().map(|fork| fork.to_string()).unwrap_or_default(),
             ..ProbeRequest::default()
         }
     }

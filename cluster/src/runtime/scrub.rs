@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use flotte_cluster_base::scrub::report;
 use flotte_cluster_base::task::in_background;
@@ -73,6 +74,7 @@ impl Repairs {
             info!("all damaged files are replaced");
         }
         self.is_damaged = is_damaged;
+        node.disk.is_damaged.store(is_damaged, Ordering::Relaxed);
         gauge!("flotte_disk_damaged").set(f64::from(u8::from(is_damaged)));
     }
 }

@@ -100,6 +100,7 @@ fn config(dir: &std::path::Path) -> Config {
         compare_every: None,
         forget_after: None,
         rejoin: false,
+        accept_old_disk: false,
         retained: RetainedLimits {
             messages_max: 0,
             bytes_max: 0,

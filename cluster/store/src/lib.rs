@@ -1,18 +1,20 @@
 //! The data directory and its small state: node id, incarnation, bootstrap grant, clock leads and the last known peer addresses.
 //! The state is stored in sled. Every write is synced before the node relies on it.
 
+mod lock;
+mod observed;
+pub mod quarantine;
 pub mod recovery;
 mod rejoin;
 mod reserve;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::{Duration, Instant};
 
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::descriptors::{is_shortage, patiently_where};
@@ -20,7 +22,9 @@ use flotte_cluster_base::dirs;
 use flotte_cluster_base::grant::Grant;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::long_step;
-use rustix::fs::{FlockOperation, flock};
+pub use lock::Lock;
+use lock::wait_for_sled;
+pub use observed::Observed;
 
 /// sled defaults to 1 GiB, but this store holds only a few hundred bytes.
 const SLED_CACHE_BYTES: u64 = 1 << 20;
@@ -30,8 +34,6 @@ const WRITE_BYTES: u64 = 2 << 20;
 const FORMAT: &[u8] = b"flotte-data 1\n";
 /// The file in which sled stores all data.
 const DB: &str = "state/db";
-/// How long to wait for sled's lock on that file.
-const SLED_LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -89,17 +91,6 @@ pub struct Store {
     _lock: Lock,
 }
 
-/// A locked file. Dropping it releases the lock.
-#[derive(Debug)]
-struct Lock(File);
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Closing is not enough: a child process that is being started may share the descriptor.
-        let _ = flock(&self.0, FlockOperation::Unlock);
-    }
-}
-
 impl Store {
     /// Opens and locks a data directory. Creates it if it does not exist.
     pub fn open(dir: &Path) -> Result<Store, StoreError> {
@@ -109,18 +100,7 @@ impl Store {
     fn open_once(dir: &Path) -> Result<Store, StoreError> {
         let failed = |e| StoreError::Io(dir.to_owned(), e);
         dirs::create(dir).map_err(failed)?;
-        let lock_path = dir.join("lock");
-        let lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&lock_path)
-            .map_err(failed)?;
-        let lock = match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Lock(lock),
-            Err(rustix::io::Errno::WOULDBLOCK) => return Err(StoreError::Locked(dir.to_owned())),
-            Err(e) => return Err(failed(e.into())),
-        };
+        let lock = Lock::take(dir)?;
         clear_unfinished(dir).map_err(failed)?;
         free_capacity(dir).map_err(failed)?;
         check_format(dir)?;
@@ -154,6 +134,9 @@ impl Store {
         if has_journal && store.number("node_id")?.is_none() {
             return Err(lost(dir));
         }
+        if !has_journal && let Some(id) = rejoin::kept_cluster(dir).map_err(failed)? {
+            store.set_cluster_id(id)?;
+        }
         if store.number("left")?.is_some() {
             return Err(StoreError::Left(dir.to_owned()));
         }
@@ -180,7 +163,7 @@ impl Store {
     pub fn mark_join(&self, addresses: &[String]) -> Result<(), StoreError> {
         let now_s = wall_ms() / 1_000;
         let failed = |e| StoreError::Io(self.dir.clone(), e);
-        rejoin::mark(&self.dir, addresses, now_s).map_err(failed)
+        rejoin::mark(&self.dir, addresses, now_s, None).map_err(failed)
     }
 
     /// The addresses that a previous incarnation was told to join.
@@ -224,6 +207,14 @@ impl Store {
         let next = self.number("incarnation")?.unwrap_or(0) + 1;
         self.put_number("incarnation", next)?;
         Ok(next)
+    }
+
+    /// Jumps past the incarnations that an old copy of the disk has missed.
+    pub fn skip_incarnations(&self) -> Result<(), StoreError> {
+        self.put_number(
+            "incarnation",
+            self.number("incarnation")?.unwrap_or(0) + 10_000,
+        )
     }
 
     /// The id of this node's cluster, or 0 if it has none yet.
@@ -375,7 +366,8 @@ impl Store {
     }
 }
 
-fn space(dir: &Path) -> io::Result<(u64, u64)> {
+/// Free and total bytes of the volume of `dir`.
+pub fn space(dir: &Path) -> io::Result<(u64, u64)> {
     let stat = rustix::fs::statvfs(dir)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     Ok((bytes(stat.f_bavail), bytes(stat.f_blocks)))
@@ -426,20 +418,6 @@ fn has_journal(dir: &Path) -> io::Result<bool> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(e) => Err(e),
     }
-}
-
-/// A thread of sled may hold its lock for a moment after the previous store was dropped. After the wait, sled reports the lock.
-fn wait_for_sled(dir: &Path) {
-    let Ok(db) = File::open(dir.join(DB)) else {
-        return;
-    };
-    let begin = Instant::now();
-    while flock(&db, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK)
-        && begin.elapsed() < SLED_LOCK_WAIT
-    {
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    drop(Lock(db));
 }
 
 /// The error for a journal without a node id. With a new id the node would never serve, because its groups wait for the old id.
@@ -497,6 +475,8 @@ fn sled_error(dir: &Path, error: sled::Error) -> StoreError {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -125,7 +125,7 @@ fn read_order(dir: &Path, file: &str) -> io::Result<Option<(PathBuf, OldData)>> 
     }
 }
 
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

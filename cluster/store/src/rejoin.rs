@@ -9,14 +9,16 @@
 
 use std::fs::rename;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::dirs::{create, sync, write};
 
-use super::{Store, StoreError};
+use super::recovery::if_present;
+use super::{Lock, Store, StoreError};
 
-/// Marker file of a pending move. It holds the directory name for the old data, then the join addresses, one per line.
+/// Marker file of a pending move. Its first line names the folder for the old data, and the cluster if that stays the same.
+/// The join addresses follow, one per line.
 const JOINING: &str = "joining";
 /// Name of the marker file after the move.
 const JOINED: &str = "join";
@@ -33,27 +35,48 @@ impl Store {
             other => return other,
         };
         let failed = |e| StoreError::Io(dir.to_owned(), e);
-        let mut now_s = wall_ms() / 1_000;
-        let aside = |now_s| dir.join(format!("left-{now_s}"));
-        while aside(now_s).exists() {
-            now_s += 1;
-        }
-        mark(dir, &[], now_s).map_err(failed)?;
+        let (now_s, old_data) = unused_folder(dir);
+        mark(dir, &[], now_s, None).map_err(failed)?;
         let store = Store::open(dir)?;
         if has_left {
             tracing::info!("this node has left its cluster before: it joins as a new member");
-            std::fs::remove_dir_all(aside(now_s)).map_err(failed)?;
+            std::fs::remove_dir_all(old_data).map_err(failed)?;
         } else {
-            let old_data = aside(now_s);
             tracing::warn!(old_data = %old_data.display(), "the cluster refuses this node: it joins as a new member");
         }
         Ok(store)
     }
+
+    /// Sets the data aside, and opens an empty store that can join only this cluster. Also returns the folder of the old data.
+    pub fn renew(dir: &Path, lock: Lock, cluster_id: u64) -> Result<(Store, PathBuf), StoreError> {
+        let (now_s, old_data) = unused_folder(dir);
+        let marked =
+            joined(dir).and_then(|addresses| mark(dir, &addresses, now_s, Some(cluster_id)));
+        marked.map_err(|e| StoreError::Io(dir.to_owned(), e))?;
+        drop(lock);
+        Ok((Store::open(dir)?, old_data))
+    }
+}
+
+/// A folder for old data, and the time in its name.
+fn unused_folder(dir: &Path) -> (u64, PathBuf) {
+    let mut now_s = wall_ms() / 1_000;
+    let folder = |now_s: u64| dir.join(format!("left-{now_s}"));
+    while folder(now_s).exists() {
+        now_s += 1;
+    }
+    (now_s, folder(now_s))
 }
 
 /// Writes the marker file with the addresses that the next start must join.
-pub(super) fn mark(dir: &Path, addresses: &[String], now_s: u64) -> io::Result<()> {
-    let mut text = format!("left-{now_s}\n");
+pub(super) fn mark(
+    dir: &Path,
+    addresses: &[String],
+    now_s: u64,
+    cluster_id: Option<u64>,
+) -> io::Result<()> {
+    let cluster = cluster_id.map(|id| format!(" {id}")).unwrap_or_default();
+    let mut text = format!("left-{now_s}{cluster}\n");
     for address in addresses {
         text.push_str(address);
         text.push('\n');
@@ -68,7 +91,7 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
-    let name = text.lines().next().unwrap_or_default();
+    let name = text.split_whitespace().next().unwrap_or_default();
     let seconds = name.strip_prefix("left-").map(str::parse::<u64>);
     if !matches!(seconds, Some(Ok(_))) {
         return Err(io::Error::other("the file `joining` in it cannot be read"));
@@ -86,6 +109,12 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
     sync(dir)?;
     rename(dir.join(JOINING), dir.join(JOINED))?;
     sync(dir)
+}
+
+/// The cluster in which the last move has kept this node.
+pub(super) fn kept_cluster(dir: &Path) -> io::Result<Option<u64>> {
+    let text = if_present(std::fs::read_to_string(dir.join(JOINED)))?;
+    Ok(text.and_then(|text| text.lines().next()?.split_once(' ')?.1.parse().ok()))
 }
 
 /// The addresses that this node joined. It also uses them to find its cluster again.
@@ -170,7 +199,7 @@ mod tests {
             SUBDIRS
                 .iter()
                 .for_each(|subdir| std::fs::create_dir(here(subdir)).unwrap());
-            mark(dir.path(), &addresses(), 7).unwrap();
+            mark(dir.path(), &addresses(), 7, None).unwrap();
             let aside = here("left-7");
             std::fs::create_dir(&aside).unwrap();
             for subdir in &SUBDIRS[..moved] {
@@ -202,5 +231,16 @@ mod tests {
             "a damaged marker file must not move any data"
         );
         assert!(dir.path().join("state").exists());
+    }
+
+    #[test]
+    fn a_renewed_node_has_a_new_id_in_the_same_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = Store::open(dir.path()).unwrap().node_id().unwrap();
+        let (store, old_data) =
+            Store::renew(dir.path(), Lock::take(dir.path()).unwrap(), 42).unwrap();
+        assert_ne!(store.node_id().unwrap(), old);
+        assert_eq!(store.cluster_id().unwrap(), 42);
+        assert!(old_data.join("state/db").exists());
     }
 }

@@ -459,6 +459,9 @@ pub struct SnapshotMeta {
     pub membership_id: ::core::option::Option<LogId>,
     #[prost(message, optional, tag = "4")]
     pub membership: ::core::option::Option<RaftMembership>,
+    /// The first entries of the latest terms, the oldest first. Empty from older versions.
+    #[prost(message, repeated, tag = "5")]
+    pub term_starts: ::prost::alloc::vec::Vec<LogId>,
 }
 /// A chunk of the snapshot file on the leader's disk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3615,11 +3618,17 @@ pub struct Hello {
     /// of the connection.
     #[prost(string, tag = "41")]
     pub ip: ::prost::alloc::string::String,
+    /// The last record of the node's journal when this process started. Unset once the process has been Up, and from older versions.
+    #[prost(uint64, optional, tag = "42")]
+    pub synced_at_start: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ControlFrame {
     #[prost(message, repeated, tag = "1")]
     pub envelopes: ::prost::alloc::vec::Vec<Envelope>,
+    /// The last durable record of the sender's journal. It covers all that this frame acknowledges.
+    #[prost(uint64, tag = "2")]
+    pub synced: u64,
 }
 /// One request or response. A response repeats the call number of its request.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3901,6 +3910,19 @@ pub struct LoadResponse {
     /// The number of disconnects that are not committed yet.
     #[prost(uint64, tag = "4")]
     pub closing: u64,
+    /// Unset from older versions.
+    #[prost(message, optional, tag = "5")]
+    pub size: ::core::option::Option<NodeSize>,
+}
+/// What a node's machine can hold.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSize {
+    /// The memory that the process may use.
+    #[prost(uint64, tag = "1")]
+    pub memory_bytes: u64,
+    /// The size of the queues that fit on its disk.
+    #[prost(uint64, tag = "2")]
+    pub disk_bytes: u64,
 }
 /// Asks for the passwords that the callee knows to be correct. Only nodes that require TLS send or answer it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4216,7 +4238,11 @@ pub struct UsageAnswer {
 }
 /// Asks how large the group is, before a move brings it to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SizeAsked {}
+pub struct SizeAsked {
+    /// The group has shrunk. The callee replaces its log and snapshot, because their earlier states do not fit at the caller.
+    #[prost(bool, tag = "1")]
+    pub compact: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupSize {
     /// The memory of its queues at the callee, and what is left of that if all payloads are in files.
@@ -4236,6 +4262,9 @@ pub struct GroupSize {
     /// The callee's limit on the memory of all its queues.
     #[prost(uint64, tag = "6")]
     pub memory_limit_bytes: u64,
+    /// The memory of the retained messages of its device topics.
+    #[prost(uint64, tag = "7")]
+    pub retained_memory_bytes: u64,
 }
 /// The state of a group, as far as a CONNECT at another node needs it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4744,6 +4773,9 @@ pub struct ProbeRequest {
     /// GRANT: the caller's attempt number. RELEASE: the attempt that got the grant; a grant of another attempt is not released.
     #[prost(uint64, tag = "4")]
     pub attempt: u64,
+    /// Why the caller's data directory is in quarantine; empty = it is not.
+    #[prost(string, tag = "5")]
+    pub quarantine: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `ProbeRequest`.
 pub mod probe_request {
@@ -4829,6 +4861,20 @@ pub struct ProbeResponse {
     /// The patterns with which the callee would found a cluster.
     #[prost(string, repeated, tag = "13")]
     pub device_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set if the caller runs on a copy of a member's disk.
+    #[prost(message, optional, tag = "14")]
+    pub disk_copy: ::core::option::Option<DiskCopy>,
+    /// For a caller in quarantine, from the meta leader: an empty node may take its name. If not, `refused` says why.
+    #[prost(bool, tag = "15")]
+    pub replaceable: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskCopy {
+    /// The original still runs. Otherwise the copy is outdated.
+    #[prost(bool, tag = "1")]
+    pub is_clone: bool,
+    #[prost(string, tag = "2")]
+    pub why: ::prost::alloc::string::String,
 }
 /// The last log entry of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,6 +10,7 @@ mod late_retained;
 pub mod lost_group;
 mod minority;
 pub mod partitions;
+mod quarantine;
 mod restarts;
 mod stale_publishes;
 mod stalled_order;

@@ -127,6 +127,7 @@ fn frame(body: Body) -> ControlFrame {
     };
     ControlFrame {
         envelopes: vec![envelope],
+        synced: 0,
     }
 }
 

@@ -1,11 +1,11 @@
 //! Cluster formation under faults: incomplete peer lists, kills during founding, an outdated disk, a node of another cluster.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
-use flotte_tests::broker::{START_LIMIT, fresh_dir};
+use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::wait_node_ready;
+use flotte_tests::faults::disk;
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
 use flotte_tests::{Broker, Cluster, Launch, Version, admin, block_on, fresh, publish};
@@ -85,34 +85,19 @@ fn five_nodes_with_overlapping_lists_make_one_cluster() {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a directory can be made");
-    for entry in std::fs::read_dir(from).expect("a directory").flatten() {
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
-        if source.is_dir() {
-            copy(&source, &target);
-        } else {
-            std::fs::copy(&source, &target).expect("a file can be copied");
-        }
-    }
-}
-
 /// A node's disk is restored from an old copy, so it lacks data that the node has acknowledged since.
 /// The node is refused and logs why. The other nodes continue without it.
 #[test]
 fn an_older_copy_of_a_disk_is_refused() {
     let mut cluster = Cluster::start();
-    let older = fresh_dir("older");
-    let dir = cluster.nodes[2].data_dir().to_owned();
     assert_eq!(cluster.nodes[2].sigterm(), Some(0));
-    copy(&dir, &older);
+    let older = disk::snapshot(&cluster.nodes[2]);
     for _ in 0..2 {
         cluster.nodes[2].restart();
         wait_node_ready(&cluster.nodes[2]);
         assert_eq!(cluster.nodes[2].sigterm(), Some(0));
     }
-    std::fs::remove_dir_all(&dir).expect("it can be removed");
-    copy(&older, &dir);
+    disk::restore(&cluster.nodes[2], &older);
     cluster.nodes[2].respawn();
     let end = cluster.nodes[2].wait_end(START_LIMIT);
     let log = cluster.nodes[2].log();

@@ -1,5 +1,6 @@
 //! Faults of networks, disks and clocks that a test can inject. [`Broker`](crate::Broker) kills and pauses processes.
 
+pub mod disk;
 pub mod netns;
 pub mod preload;
 pub mod relay;

@@ -41,8 +41,12 @@ section! {
         founders: Vec<NodeName> = Vec::new();
         /// Whether a node that has left the cluster, or was removed, joins as a new member at its next start. It deletes the data that
         /// it has handed over, and moves other data to `left-SECONDS`. After leaving, its process waits until it is stopped, so that
-        /// a supervisor does not bring it back at once.
+        /// a supervisor does not bring it back at once. A node with damaged or outdated data joins again, too, once the other nodes
+        /// have confirmed that they can do without it.
         rejoin: bool = false;
+        /// Whether the node starts although its data is older than what other nodes have seen of it. Set it for one start, after you
+        /// have restored the disks of all nodes. For only one restored disk, it can lose acknowledged messages.
+        accept_old_disk: bool = false;
         /// The maximum number of nodes that vote on membership, routes and retained messages: 3 or 5. The value counts when the
         /// cluster is created; `flotte ctl reshape` changes it later.
         voters: u8 = 3, in 3..=5;

@@ -125,6 +125,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_tls_node_certificate_expiry_timestamp_seconds", "When the certificate in cluster.tls expires, in seconds since 1970"),
     ("flotte_reload_failed", "1 while the files of a part cannot be reloaded, and the previous ones stay in use"),
     ("flotte_disk_full", "1 while disk space is low: retained messages and new clients are refused"),
+    ("flotte_quarantined_nodes", "Nodes with damaged, outdated, cloned or forked data that this node knows of"),
     ("flotte_disk_damaged", "1 while a damaged file is not replaced yet, so the node could not start again"),
     ("flotte_journal_bytes", "Size of the journal"),
     ("flotte_snapshots_bytes", "Size of the newest snapshots of all groups together"),

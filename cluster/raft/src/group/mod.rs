@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::{GroupStatus, INDEX_STEP, ProposeError, Role};
+use flotte_cluster_base::replica::{GroupStatus, INDEX_STEP, LogPosition, ProposeError, Role};
 use flotte_cluster_net::Priority;
 use flotte_proto::{RaftRequest, RaftResponse};
 use futures::future::BoxFuture;
@@ -218,6 +218,15 @@ impl Group {
     /// Index of the last entry that the machine has applied. An atomic read.
     pub fn applied(&self) -> u64 {
         self.inner.progress.applied()
+    }
+
+    /// The last entry that this replica holds, and knows as committed.
+    pub fn last_commit(&self) -> Option<LogPosition> {
+        let last = self.inner.snapshots.history.lock().last()?;
+        Some(LogPosition {
+            index: last.index,
+            term: *last.leader_id,
+        })
     }
 
     /// Resolves once the machine has applied an index.

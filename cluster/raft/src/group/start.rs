@@ -22,6 +22,7 @@ use crate::peers::Peers;
 use crate::purges::Purges;
 use crate::quorum_loss::QuorumLoss;
 use crate::rounds::Rounds;
+use crate::snapshot::GroupSnapshots;
 use crate::status::StartError;
 use crate::watcher::Watcher;
 
@@ -35,7 +36,7 @@ impl Inner {
         let snapshots = Arc::new(host.snapshots.group(id)?);
         let progress = Arc::new(Progress::new());
         let stopped = CancellationToken::new();
-        let log = LogStore::new(id, host.journal.clone());
+        let log = open_log(id, host, &snapshots);
         let applier = Applier::new(
             log.clone(),
             Arc::clone(&machine),
@@ -116,6 +117,15 @@ impl Inner {
             stopped: self.stopped.clone(),
         }
     }
+}
+
+/// Also completes the history of the snapshot with the committed part of the log.
+fn open_log(id: GroupId, host: &Host, snapshots: &GroupSnapshots) -> LogStore {
+    let log = LogStore::new(id, host.journal.clone());
+    if let Some(commit) = host.commits.get(&id) {
+        log.extend_history(&mut snapshots.history.lock(), *commit);
+    }
+    log
 }
 
 /// A replica whose log is `behind` must not stand for election.

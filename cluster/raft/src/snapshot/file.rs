@@ -18,6 +18,7 @@ use prost::Message;
 
 use super::SnapshotError;
 use crate::codec;
+use crate::history::History;
 use crate::types::SnapshotMeta;
 
 pub(super) const MAGIC: &[u8; 8] = b"FLOTSNP1";
@@ -77,6 +78,8 @@ pub struct SnapshotFile {
     pub(super) state_at: u64,
     /// The temporary file of a received snapshot, until it is adopted.
     pub(super) staged: Option<Arc<Staged>>,
+    /// From the header. Empty for a file that this process has written.
+    pub history: History,
 }
 
 impl SnapshotFile {
@@ -105,7 +108,7 @@ impl SnapshotFile {
         file.read_exact_at(&mut head, 0).map_err(failed)?;
         let (magic, length) = head.split_at(MAGIC.len());
         if magic != MAGIC {
-            return Err(corrupt("not a snapshot of this version"));
+            return Err(failed(io::Error::other("not a snapshot of this version")));
         }
         let length = length
             .try_into()
@@ -122,12 +125,15 @@ impl SnapshotFile {
         if meta.group != group.0 {
             return Err(corrupt("it belongs to another group"));
         }
+        let starts = meta.term_starts.iter().copied().map(codec::log_id_in);
+        let history = History::of_snapshot(starts, meta.last.map(codec::log_id_in));
         let meta = codec::meta_in(meta).map_err(|_| corrupt("its header is invalid"))?;
         let file = Self {
             shared: SharedFile::new(file),
             size,
             state_at,
             staged: None,
+            history,
         };
         Ok((meta, file))
     }

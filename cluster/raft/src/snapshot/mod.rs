@@ -6,7 +6,7 @@ mod file;
 mod scrub;
 pub mod sender;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::codec;
+use super::history::History;
 use super::snapshot_writers::{CrcWriter, SyncingWriter};
 use super::types::SnapshotMeta;
 
@@ -68,6 +69,8 @@ struct Dir {
     groups: Mutex<BTreeSet<GroupId>>,
     /// Numbers the temporary files. A stopped replica may still write one, so the next replica of its group must not start at 0.
     staged: AtomicU64,
+    /// Snapshots that were verified at the start. Each waits here for its replica.
+    verified: Mutex<BTreeMap<GroupId, Stored>>,
 }
 
 impl SnapshotStore {
@@ -93,6 +96,7 @@ impl SnapshotStore {
             turn: tokio::sync::Mutex::default(),
             groups: Mutex::new(groups),
             staged: AtomicU64::new(0),
+            verified: Mutex::default(),
         };
         Ok(Self { dir: Arc::new(dir) })
     }
@@ -109,23 +113,35 @@ impl SnapshotStore {
     /// The snapshots of one group. Reads and checks the newest one.
     pub(super) fn group(&self, group: GroupId) -> Result<GroupSnapshots, SnapshotError> {
         let snapshots = GroupSnapshots::new(&self.dir, group);
-        let mut indices = snapshots.indices()?;
-        indices.sort_unstable();
-        if let Some(newest) = indices.pop() {
-            let path = snapshots.path(newest);
-            let file =
-                retry_on_shortage(|| File::open(&path)).map_err(|source| SnapshotError::Io {
-                    path: path.clone(),
-                    source,
-                })?;
-            let (meta, file) = SnapshotFile::check(file, &path, group)?;
-            snapshots.sizes.lock().file = file.size;
-            *snapshots.current.lock() = Some(Stored { meta, file });
-            for older in indices {
-                snapshots.remove(older);
-            }
+        let verified = self.dir.verified.lock().remove(&group);
+        if let Some(stored) =
+            verified.map_or_else(|| snapshots.read_newest(), |one| Ok(Some(one)))?
+        {
+            snapshots.sizes.lock().file = stored.file.size;
+            snapshots
+                .history
+                .lock()
+                .handle_snapshot(&stored.file.history);
+            *snapshots.current.lock() = Some(stored);
         }
         Ok(snapshots)
+    }
+
+    /// Checks the newest snapshot of a group before its replica starts. It must cover the log up to the index `purged`. Blocks.
+    pub(super) fn verify(&self, group: GroupId, purged: Option<u64>) -> Result<(), SnapshotError> {
+        let newest = GroupSnapshots::new(&self.dir, group).read_newest()?;
+        if newest.as_ref().map(|one| index_of(&one.meta)) < purged {
+            let path = self.dir.path.join(format!("{}-*.snap", group.0));
+            return Err(SnapshotError::Corrupt {
+                path,
+                reason: "the file is missing",
+            });
+        }
+        self.dir
+            .verified
+            .lock()
+            .extend(newest.map(|one| (group, one)));
+        Ok(())
     }
 
     /// Tells whether the group has a snapshot here. Does not read the disk.
@@ -136,6 +152,7 @@ impl SnapshotStore {
     /// Removes all snapshots of a group that no longer has a replica on this node. Blocks.
     pub(super) fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
         self.dir.groups.lock().remove(&group);
+        self.dir.verified.lock().remove(&group);
         let snapshots = GroupSnapshots::new(&self.dir, group);
         for index in snapshots.indices()? {
             snapshots.remove(index);
@@ -159,6 +176,7 @@ impl Stored {
             size: 0,
             state_at: 0,
             staged: None,
+            history: History::default(),
         };
         let meta = SnapshotMeta::default();
         Ok(Self { meta, file })
@@ -179,6 +197,8 @@ pub struct GroupSnapshots {
     former: Mutex<Vec<(Weak<()>, u64)>>,
     /// When a snapshot last did not fit on the disk.
     refused: Mutex<Option<Instant>>,
+    /// Each new header gets it.
+    pub history: Mutex<History>,
 }
 
 /// The sizes of a snapshot. A write changes both at once, or an estimate would count the growth of the state twice.
@@ -199,6 +219,7 @@ impl GroupSnapshots {
             begun: Mutex::default(),
             former: Mutex::default(),
             refused: Mutex::default(),
+            history: Mutex::default(),
         }
     }
 
@@ -282,7 +303,14 @@ impl GroupSnapshots {
             inner: BufWriter::with_capacity(COPY_BYTES, SyncingWriter::new(&staged.file)),
             crc: crc32fast::Hasher::new(),
         };
-        let encoded = codec::meta_out(self.group.0, meta).encode_to_vec();
+        let mut header = codec::meta_out(self.group.0, meta);
+        header.term_starts.extend(
+            self.history
+                .lock()
+                .starts_upto(index_of(meta))
+                .map(codec::log_id_out),
+        );
+        let encoded = header.encode_to_vec();
         let length = u32::try_from(encoded.len()).unwrap_or(u32::MAX);
         if length > META_LEN_MAX {
             return Err(failed(io::Error::other("the membership is too large")));
@@ -303,9 +331,26 @@ impl GroupSnapshots {
             shared: SharedFile::new(retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?),
             state_at: HEAD_LEN + u64::from(length),
             staged: None,
+            history: History::default(),
         };
         let meta = meta.clone();
         self.commit(&staged.path, Stored { meta, file }, Some(live))
+    }
+
+    /// Reads and checks the newest file, and removes the older ones.
+    fn read_newest(&self) -> Result<Option<Stored>, SnapshotError> {
+        let mut indices = self.indices()?;
+        indices.sort_unstable();
+        let Some(path) = indices.pop().map(|newest| self.path(newest)) else {
+            return Ok(None);
+        };
+        let file = retry_on_shortage(|| File::open(&path)).map_err(|source| SnapshotError::Io {
+            path: path.clone(),
+            source,
+        })?;
+        let (meta, file) = SnapshotFile::check(file, &path, self.group)?;
+        indices.into_iter().for_each(|older| self.remove(older));
+        Ok(Some(Stored { meta, file }))
     }
 
     /// A new temporary file, removed when it is dropped without becoming a snapshot.
@@ -587,6 +632,7 @@ mod tests {
             size: 0,
             state_at: 0,
             staged: None,
+            history: History::default(),
         };
         let stored = Stored {
             meta: meta(5),

@@ -252,6 +252,7 @@ impl Node {
             snapshots: SnapshotStore::open(&dir.join("snapshots")).unwrap(),
             network: network.clone(),
             fatal: FatalSignal::new(),
+            commits: Arc::default(),
         };
         let machine = Arc::new(Ledger::default());
         let group = Group::start(GROUP, config, machine.clone(), &host)

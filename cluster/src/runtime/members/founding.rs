@@ -25,6 +25,7 @@ use super::replicas::log_ends;
 use crate::proposer::Route;
 use crate::runtime::node::LogKey;
 use crate::runtime::proposals::ToLeader;
+use crate::runtime::quarantine;
 
 impl Membership {
     /// Joins or founds a cluster if this node has none.
@@ -196,7 +197,7 @@ impl Membership {
         let members: Vec<Member> = self.node.meta.read().members().values().cloned().collect();
         let given = self.bootstrap.lock().grant();
         let is_empty = self.node.identity.cluster_id() == 0;
-        ProbeResponse {
+        let mut answer = ProbeResponse {
             hello: Some(self.node.identity.hello()),
             members,
             grant_holder: given.map_or(0, |grant| grant.holder.0),
@@ -210,11 +211,13 @@ impl Membership {
             } else {
                 Vec::new()
             },
-            superseded: false,
             serves: self.node.lease.held(),
             logs: self.logs_for(hello),
             device_topics: self.node.config.device_topics.clone(),
-        }
+            ..ProbeResponse::default()
+        };
+        quarantine::probes::answer(&self.node, &request, hello, &mut answer).await;
+        answer
     }
 
     /// The ends of this node's logs, with which a member finds the best survivor of a lost majority.

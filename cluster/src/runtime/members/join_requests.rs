@@ -69,7 +69,7 @@ impl Membership {
         let hello = other(&response.hello, self.node.id);
         let is_ours =
             hello.is_some_and(|hello| hello.cluster_id == self.node.identity.cluster_id());
-        response.banned && is_ours
+        response.banned && is_ours && self.node.fork().is_none()
     }
 
     /// Logs each reason for a rejected join once. Only the leader's reason matters: the other nodes reject every join.
@@ -101,7 +101,7 @@ impl Membership {
             };
             if let Err(why) = check(&self.node.identity.hello(), hello) {
                 self.discovery.complain(format!("at {address}: {why}"));
-            } else if hello.cluster_id != 0 {
+            } else if hello.cluster_id != 0 && self.node.network.disk_copy(hello).await.is_none() {
                 self.node
                     .network
                     .set_peer(NodeId(hello.node_id), &address, hello.incarnation);

@@ -14,6 +14,7 @@ use tracing::{debug, info};
 use super::address_check::Newcomers;
 use super::discovery::Discovery;
 use crate::runtime::node::Node;
+use crate::runtime::quarantine;
 
 /// Pause between rounds of probes.
 pub(crate) const PROBE_EVERY: Duration = Duration::from_millis(250);
@@ -100,6 +101,7 @@ impl Membership {
                 // Do not wait for the other answers: an old majority could begin to serve meanwhile.
                 if let Ok(answer) = &answer {
                     self.meet_successor(&address, answer);
+                    quarantine::probes::handle_answer(&self.node, answer);
                 }
                 (address, answer)
             }

@@ -13,11 +13,13 @@ use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::tick;
 use flotte_cluster_store::{StoreError, recovery};
+use flotte_proto::probe_request::Ask;
 use flotte_proto::{Hello, ProbeResponse};
 use tracing::{error, warn};
 
 use super::probes::Membership;
 use crate::runtime::node::LogKey;
+use crate::runtime::quarantine::probes::has_twin;
 
 /// How often a node looks for a recovered cluster while it misses a member.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
@@ -25,7 +27,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(3);
 const REPORTED: Duration = Duration::from_secs(10);
 
 impl Membership {
-    /// Probes while a member is missing, because that member may have been recovered. Never returns.
+    /// Probes while a member is missing, because that member may have been recovered. Also probes while another process has the
+    /// id of this node, so that both keep reporting it. Never returns.
     pub(crate) async fn look_for_successor(&self) {
         let (node, mut look) = (&self.node, tick::interval(LOOK_EVERY));
         let mut found = BTreeMap::new();
@@ -34,7 +37,9 @@ impl Membership {
             let is_there = |id: &NodeId| *id == node.id || node.network.connected(*id);
             let is_whole = node.meta.read().members().keys().all(is_there);
             // A node without a lease probes anyway.
-            if !is_whole && node.lease.held() {
+            if has_twin(node) {
+                self.probe_all(Ask::Nothing).await;
+            } else if !is_whole && node.lease.held() {
                 self.probe_missing(&mut found).await;
             }
         }

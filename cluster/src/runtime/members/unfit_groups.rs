@@ -59,6 +59,7 @@ pub fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
         backlog_bytes: held.disk_bytes,
         snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
         usage: Some(replica.machine.users().all().into()),
+        retained_memory_bytes: 0,
         memory_limit_bytes: node.backlogs.budget().memory_bytes,
     }
 }
@@ -136,7 +137,7 @@ async fn ask_size(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Gro
             let request = SessionsRequest {
                 group: id.0,
                 index: 0,
-                ask: Some(Ask::Size(SizeAsked {})),
+                ask: Some(Ask::Size(SizeAsked::default())),
             };
             node.network
                 .call(*holder, Body::SessionsRequest(request), ANSWER_MAX)

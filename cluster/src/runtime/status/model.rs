@@ -119,6 +119,8 @@ pub struct Status {
     pub comparisons: Vec<(GroupId, Outcome)>,
     /// One sentence per problem. Empty if the cluster is healthy.
     pub problems: Vec<String>,
+    /// The problems that name a node in quarantine, or a copy of this node.
+    pub quarantined: Vec<String>,
     /// The numbers of routes to nodes, to members of shared subscriptions, and to session groups.
     pub routes: (usize, usize, usize),
     /// The number and bytes of retained messages.

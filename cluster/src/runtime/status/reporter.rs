@@ -11,11 +11,11 @@ use flotte_cluster_base::level::FeatureLevel;
 use super::comparisons::outcomes;
 use super::model::{GroupStatus, NodeStatus, State, Status};
 use super::problems::{View, groups_named};
-use crate::runtime::devices;
 use crate::runtime::members::catching_up::{behind, growing};
 use crate::runtime::members::probes::Membership;
 use crate::runtime::members::voter_change::LAG_MAX;
 use crate::runtime::node::Node;
+use crate::runtime::{devices, quarantine};
 
 pub struct Reporter {
     pub node: Arc<Node>,
@@ -66,6 +66,7 @@ impl Reporter {
             ..Status::default()
         };
         drop(meta);
+        status.quarantined = quarantine::probes::problems(node);
         status.comparisons = outcomes(node);
         if let Some(incarnation) = incarnation {
             status.growing = growing(node, &incarnation);
@@ -169,8 +170,20 @@ impl Reporter {
         let failure =
             failure.map(|why| format!("{why}; mend that, then repeat `flotte ctl recover`"));
         let urgent = [fatal, failure, self.membership.rival()].into_iter();
-        let problems = urgent.flatten().chain(view.problems());
+        let disks = status.quarantined.iter().cloned().chain(self.own_disk());
+        let problems = urgent.flatten().chain(disks).chain(view.problems());
         problems.chain(self.unfit_groups()).collect()
+    }
+
+    fn own_disk(&self) -> impl Iterator<Item = String> {
+        let damaged = "a file of this node is damaged, and is being replaced: do not restart the node meanwhile, and check its disk";
+        let unchecked = "`cluster.accept_old_disk` is set, so this node could start with outdated data: remove the key, and restart the node";
+        let (disk, config) = (&self.node.disk, &self.node.config);
+        let all = [
+            disk.is_damaged.load(Ordering::Relaxed).then_some(damaged),
+            config.accept_old_disk.then_some(unchecked),
+        ];
+        all.into_iter().flatten().map(str::to_owned)
     }
 
     /// One sentence for each member that has refused a replica.

@@ -135,6 +135,15 @@ impl queries::Query for Examine {
         );
         let mut problems = troubles::of_operation(&context, &status);
         problems.retain(|problem| !absent.iter().any(|start| problem.starts_with(start)));
+        problems.retain(|problem| !status.quarantined.contains(problem));
+        let advice =
+            "stop no other node, and delete no data before you know which copy is the newest";
+        judgements.extend(
+            status
+                .quarantined
+                .iter()
+                .map(|problem| Judgement::fail("quarantine", problem.clone(), advice)),
+        );
         judgements.extend(trusted.unwrap_or_default());
         judgements.extend([
             machine::status(serves, &problems),

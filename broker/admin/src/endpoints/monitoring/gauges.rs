@@ -35,6 +35,7 @@ pub(crate) fn record(shared: &Shared) {
         .iter()
         .filter(|(_, one)| !one.differing.is_empty());
     gauge!("flotte_replicas_differing").set(differing.count() as f64);
+    gauge!("flotte_quarantined_nodes").set(status.quarantined.len() as f64);
     gauge!("flotte_feature_level").set(f64::from(status.feature_level.number()));
     gauge!("flotte_routes", "kind" => "node").set(status.routes.0 as f64);
     gauge!("flotte_routes", "kind" => "share").set(status.routes.1 as f64);
