@@ -50,7 +50,7 @@ const RUNS: [&[&str]; 6] = [
     &["zones", "durable"],
     &["live"],
     &["single", "seven"],
-    &["mixed"],
+    &["mixed", "disks"],
     &["upgraded"],
     &["bridge", "seven-live"],
 ];
@@ -353,6 +353,7 @@ fn long_run(seed: u64, kind: &str) {
         // A short run changes no members. Removing the old node would raise the feature level.
         ("mixed", old) => block_on(run(seed, Length::Short, 3, old)),
         ("bridge", _) => block_on(bridge::run(seed, 6)),
+        ("disks", _) => durable(Setting::BadDisks),
         ("single", _) => durable(Setting::Single),
         ("seven", _) => durable(Setting::Seven),
         ("zones", _) => durable(Setting::Zones(9)),

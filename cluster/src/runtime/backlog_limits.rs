@@ -1,15 +1,18 @@
 //! This node's limits on durable queues, as they are in force. A reload and each measurement change them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_raft::Group;
 use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
 use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
 use flotte_cluster_steps::clients::budget::{Budget, Reading};
-use flotte_proto::{QueueLimits, QueueRule};
-use parking_lot::RwLock;
+use flotte_cluster_steps::clients::outgrown::Sizes;
+use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::clients::member_ends::MemberEnds;
@@ -27,6 +30,10 @@ pub struct Backlogs {
     pub spread: watch::Sender<u64>,
     /// For the groups that this node leads. Lock it after the state of a replica.
     pub member_ends: RwLock<BTreeMap<GroupId, MemberEnds>>,
+    /// The machines of this node and of the other voters of its groups. Take no other lock under this one.
+    pub sizes: Mutex<Sizes>,
+    /// Replicas that this node must not cut exceed its memory. It then counts as full in the groups that need it.
+    pub lacks_memory: AtomicBool,
 }
 
 struct Current {
@@ -59,6 +66,8 @@ impl Backlogs {
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
             member_ends: RwLock::default(),
+            sizes: Mutex::default(),
+            lacks_memory: false.into(),
             spread: watch::Sender::new(0),
         }
     }
@@ -132,6 +141,12 @@ impl Node {
             .config
             .disk
             .backlog_bytes_max(&usage, held, payload_files);
+        let size = NodeSize {
+            memory_bytes: memory
+                .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),
+            disk_bytes: if usage.total > 0 { fitting } else { u64::MAX },
+        };
+        self.backlogs.sizes.lock().0.insert(self.id, Some(size));
         let mut current = self.backlogs.current.write();
         let grown = replicas.iter().filter_map(|(id, now)| {
             let before = current.replicas.get(id).copied().unwrap_or_default();
@@ -151,10 +166,54 @@ impl Node {
         held
     }
 
+    /// This node's machine at the last measurement.
+    pub fn size(&self) -> NodeSize {
+        self.backlogs
+            .sizes
+            .lock()
+            .0
+            .get(&self.id)
+            .copied()
+            .flatten()
+            .unwrap_or_default()
+    }
+
+    /// Tells whether this node must not cut a group for a resource. A limit that is set cannot be outvoted.
+    pub fn is_outvoted(&self, group: &Group, measure: Measure) -> bool {
+        if self.backlogs.current.read().budget.is_set(measure) {
+            return false;
+        }
+        let (voters, sizes) = (group.status().voters, self.backlogs.sizes.lock());
+        // A full disk leaves payloads in memory.
+        let for_disk = || {
+            sizes
+                .outvoting(self.id, &voters, Measure::Whole)
+                .filter(|_| self.disk.is_full())
+        };
+        sizes
+            .outvoting(self.id, &voters, measure)
+            .or_else(for_disk)
+            .is_some()
+    }
+
     /// How many copies a group that this node leads may hold now; 0 for no limit.
     pub fn copies_max(&self, group: GroupId) -> u64 {
         let (groups, current) = (self.groups.read(), self.backlogs.current.read());
-        let burst_bytes = current.budget.burst_bytes();
+        let mut burst_bytes = current.budget.burst_bytes();
+        if let Some(replica) = groups
+            .get(&group)
+            .filter(|_| !current.budget.is_set(Measure::Resident))
+        {
+            // A small leader must not stop the queues that a larger majority can hold.
+            let voters = replica.group.status().voters;
+            let larger = self
+                .backlogs
+                .sizes
+                .lock()
+                .outvoting(self.id, &voters, Measure::Resident);
+            burst_bytes =
+                burst_bytes.max(larger.filter(|bytes| *bytes < u64::MAX).unwrap_or(0) / 3);
+        }
         let Some(replica) = groups
             .get(&group)
             .filter(|_| current.is_settled(group) && burst_bytes < u64::MAX)

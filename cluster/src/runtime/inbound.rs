@@ -137,7 +137,7 @@ fn answer(runtime: Arc<Runtime>, from: &PeerIdentity, request: Body) -> BoxFutur
                 closing: load.closing,
                 sheds: load.sheds,
                 full: node.disk.is_full(),
-                size: None,
+                size: Some(node.size()),
             })
         }),
         Body::ClientsRequest(request) => {

@@ -1,6 +1,7 @@
 //! The tasks for both sides of the lease: one [`LeaseLeader`] for the process, and one [`Renewer`] for each incarnation.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
@@ -22,10 +23,13 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::incarnation::Incarnation;
+use super::members::catching_up::behind;
 use super::members::draining::{Successors, hand_over};
 use super::node::Node;
 use super::status::outages::Outages;
 
+/// The report of a shorter catch-up would outlast it.
+const LAG_REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// The capacity of the leader's queue. Each node has only a few renewals in flight.
 const QUEUE: usize = 1_024;
 /// Pause after a round that no quorum answered.
@@ -114,7 +118,7 @@ impl Leases {
                     let unreached = node.meta.read().unreached(node.id, |id| node.network.connected(id));
                     if can_apply && let Some((to, mut request)) = renewer.poll_request(group.leader(), group.applied(), &unreached) {
                         incarnation.kicks.step(|kicks| kicks.attach_to(&mut request));
-                        self.describe(&mut request);
+                        self.describe(incarnation, &mut request);
                         let sent_ns = boot_ns();
                         let call = timeout(node.config.node_down_after, self.call(to, request));
                         calls.push(call.map(move |response| (sent_ns, response.ok().flatten())));
@@ -124,8 +128,9 @@ impl Leases {
                     Renewed::Granted(lease) => {
                         self.note_sightings(&lease);
                         let voters = Arc::clone(&status.borrow().voters);
-                        let full = full_groups(node.id, &node.meta.read(), &voters, &lease.full);
+                        let full = full_groups(&node.meta.read(), &voters, &self.full_members(&lease.full));
                         node.disk.set_full_groups(full);
+                        node.lagging.lock().clone_from(&lease.behind);
                         incarnation.barrier.handle_lowest(lease.lowest_applied);
                         incarnation.kicks.handle_lease(lease);
                     }
@@ -137,8 +142,24 @@ impl Leases {
         }
     }
 
-    fn describe(&self, request: &mut RenewRequest) {
-        request.full = self.node.disk.is_full();
+    /// The disk of this node counts as free: the node knows its state sooner than the lease does, and refuses all data while it is full.
+    fn full_members(&self, of_lease: &[u64]) -> Vec<u64> {
+        let me = self.node.id.0;
+        let others = of_lease.iter().copied().filter(|id| *id != me);
+        others.chain(self.lacks_memory().then_some(me)).collect()
+    }
+
+    fn lacks_memory(&self) -> bool {
+        self.node.backlogs.lacks_memory.load(Ordering::Relaxed)
+    }
+
+    fn describe(&self, incarnation: &Incarnation, request: &mut RenewRequest) {
+        if incarnation.began.elapsed() > LAG_REPORTED_AFTER {
+            request
+                .behind
+                .extend(behind(&self.node, incarnation).iter().map(|group| group.0));
+        }
+        request.full = self.node.disk.is_full() || self.lacks_memory();
         let (is_voter, sightings) = (self.is_voter(self.node.id), self.sightings.lock());
         request.sightings = if is_voter {
             sightings.report()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::fatal::FatalError;
@@ -38,6 +38,7 @@ use super::members::draining::{Successors, hand_over};
 use super::members::join_requests::BANNED;
 use super::members::leader_balance::spread_leaders;
 use super::members::meta_leader::maintain_members;
+use super::members::outgrown_groups::ask_sizes;
 use super::members::probes::Membership;
 use super::members::replicas::run_groups;
 use super::members::unfit_groups::judge_moves;
@@ -121,6 +122,7 @@ impl Runtime {
         spawn_until(end, run_scrubs(Arc::clone(node)));
         spawn_until(end, save_observations(Arc::clone(node)));
         spawn_until(end, guard_fork(Arc::clone(node)));
+        spawn_until(end, ask_sizes(Arc::clone(node)));
         spawn_until(end, judge_moves(Arc::clone(node)));
         spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {
@@ -283,6 +285,7 @@ impl Runtime {
         Ok(Incarnation {
             me,
             up_index,
+            began: Instant::now(),
             links: Links::new(network(), meta(), Arc::clone(&node.lease), end),
             barrier: barrier(Condition::Applied),
             routed: barrier(Condition::Routed(routings.clone())),

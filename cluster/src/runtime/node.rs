@@ -15,7 +15,7 @@ use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
 use flotte_cluster_store::Store;
 use flotte_cluster_store::quarantine::{Cause, Quarantine};
-use flotte_proto::{Member, ProbeRequest};
+use flotte_proto::{LaggingReplica, Member, ProbeRequest};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -70,6 +70,8 @@ pub enum LogKey {
     Differs(GroupId),
     /// A member is in quarantine, or another process has its id.
     BadDisk(NodeId),
+    /// A group has outgrown this node, which can give it up or not.
+    Outgrown(GroupId, bool),
 }
 
 /// What a node keeps for the recovery from a lost majority.
@@ -162,6 +164,8 @@ pub struct Node {
     pub progress: Mutex<String>,
     /// The session groups for which no node has confirmed a quorum for some seconds.
     pub without_quorum: Mutex<Vec<GroupId>>,
+    /// The replicas that have not caught up, on whichever nodes, as of the last lease.
+    pub lagging: Mutex<Vec<LaggingReplica>>,
     pub lines: Mutex<LogLimit<LogKey>>,
     /// Incremented whenever an incarnation comes Up or ends.
     pub incarnations: watch::Sender<u64>,

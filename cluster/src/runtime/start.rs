@@ -127,6 +127,7 @@ async fn start_node(
         captures: Default::default(),
         progress: Mutex::new("starting".into()),
         without_quorum: Mutex::default(),
+        lagging: Mutex::default(),
         lines: Mutex::default(),
         incarnations: watch::channel(0).0,
         draining: Default::default(),

@@ -3785,9 +3785,12 @@ pub struct RenewRequest {
     /// Kicks that this node received in lease responses and has executed.
     #[prost(message, repeated, tag = "6")]
     pub kicked: ::prost::alloc::vec::Vec<Kick>,
-    /// The disk of this node is full.
+    /// The disk of this node is full, or its replicas have outgrown its memory.
     #[prost(bool, tag = "50")]
     pub full: bool,
+    /// The groups whose replica at this node has not caught up.
+    #[prost(uint32, repeated, tag = "51")]
+    pub behind: ::prost::alloc::vec::Vec<u32>,
     /// What this node knows about each member. A learner of the meta group names only itself.
     #[prost(message, repeated, tag = "81")]
     pub sightings: ::prost::alloc::vec::Vec<Sighting>,
@@ -3818,6 +3821,13 @@ pub mod renew_response {
         Down(bool),
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaggingReplica {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub group: u32,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lease {
     /// The lease is valid once the node has applied this meta index.
@@ -3833,6 +3843,9 @@ pub struct Lease {
     /// The members whose disk was full at their last renewal.
     #[prost(uint64, repeated, tag = "50")]
     pub full: ::prost::alloc::vec::Vec<u64>,
+    /// The replicas that had not caught up at the last renewal of their node.
+    #[prost(message, repeated, tag = "51")]
+    pub behind: ::prost::alloc::vec::Vec<LaggingReplica>,
     /// What the leader knows about each member. Only voters of the meta group get it.
     #[prost(message, repeated, tag = "82")]
     pub sightings: ::prost::alloc::vec::Vec<Sighting>,
@@ -3914,7 +3927,7 @@ pub struct LoadResponse {
     #[prost(message, optional, tag = "5")]
     pub size: ::core::option::Option<NodeSize>,
 }
-/// What a node's machine can hold.
+/// What a node's machine can hold; 0 until the node has measured it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeSize {
     /// The memory that the process may use.

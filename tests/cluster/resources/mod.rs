@@ -8,4 +8,5 @@ mod link_backpressure;
 mod memory;
 mod memory_guard;
 mod shortage;
+mod small_node;
 mod soak;

@@ -53,7 +53,7 @@ async fn wait_metric(node: &Broker, series: &str, value: u64) {
     until(PATIENCE, series, is_so).await;
 }
 
-async fn wait_too_small(observer: &Broker, node: &Broker) {
+pub(super) async fn wait_too_small(observer: &Broker, node: &Broker) {
     let problem = format!("node {} has too little memory or disk", node.name());
     let is_said = async || {
         let said = admin::json(observer.admin(), "/api/v1/status")?["problems"].to_string();
@@ -71,7 +71,7 @@ async fn answer(node: &Broker, packet: Connect) -> u8 {
 }
 
 /// A topic stays in memory, so a long one fills the memory with few messages. 250 of them take 1 MiB.
-fn long_topic() -> String {
+pub(super) fn long_topic() -> String {
     "t".repeat(4_000)
 }
 

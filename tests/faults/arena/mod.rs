@@ -1,6 +1,7 @@
 //! Injects faults into real nodes and one more temporary node, the guest. If namespaces are permitted, each node has
 //! its own address and can be partitioned. Clients run on the host, so partitions never block them.
 
+mod bad_disks;
 mod members;
 mod moves;
 mod one_way;

@@ -1,6 +1,7 @@
 //! Fault runs for durable sessions. These sessions survive any fault that leaves a majority of the disks intact. So several nodes
 //! may fail at once, and a disconnect does not excuse a lost message.
 
+mod bad_disks;
 mod judge;
 mod plan;
 mod record;
@@ -86,6 +87,8 @@ pub enum Setting<'a> {
     /// This many nodes in three zones, with repair.
     Zones(u8),
     Single,
+    /// Three nodes with `cluster.rejoin`, whose disks go bad in turn.
+    BadDisks,
     /// Three nodes that start with this older binary and are then upgraded.
     UpgradedFrom(&'a Path),
 }
@@ -94,7 +97,7 @@ impl Setting<'_> {
     fn nodes(self) -> u8 {
         match self {
             Self::Single => 1,
-            Self::Three | Self::UpgradedFrom(_) => 3,
+            Self::Three | Self::BadDisks | Self::UpgradedFrom(_) => 3,
             Self::Seven => 7,
             Self::Zones(nodes) => nodes,
         }
@@ -152,7 +155,7 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     }
     let situations = match (length, setting) {
         // They take longer than this run may, and the other runs have them.
-        (Length::Short, Setting::Zones(_)) => Vec::new(),
+        (Length::Short, Setting::Zones(_)) | (_, Setting::BadDisks) => Vec::new(),
         _ => run.await_situations().await,
     };
     run.world.order(|orders| orders.load = false);
@@ -182,6 +185,7 @@ impl<'a> Run<'a> {
         let mut arena = Arena::start(setting.nodes(), disks, |node, launch| {
             let launch = match setting {
                 Setting::Zones(_) => zones::launch(node, launch),
+                Setting::BadDisks => launch.env("FLOTTE_CLUSTER__REJOIN", true),
                 _ => launch,
             };
             let launch = launch
@@ -311,6 +315,7 @@ impl<'a> Run<'a> {
             Fault::ZoneLoss(cause) => self.lose_zone(first, cause, &[], hold).await,
             Fault::ZoneCut => self.cut_zone(first, hold).await,
             Fault::Repair => self.repair(first, hold).await,
+            Fault::Disk(fault) => self.spoil_disk(first, fault, hold).await,
             Fault::Rules => self.forbid_secrets().await,
             Fault::Downgrade => {
                 let Setting::UpgradedFrom(old) = self.setting else {

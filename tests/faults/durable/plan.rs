@@ -7,6 +7,7 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::Setting;
+use super::bad_disks::BadDisk;
 use crate::arena::Cause;
 use crate::history::Kind;
 use crate::schedule::{Length, NODE_DOWN_AFTER_MS, Possible, Schedule, Step, finale};
@@ -31,6 +32,7 @@ pub enum Fault {
     Rules,
     /// A node is started as the release that the cluster was upgraded from.
     Downgrade,
+    Disk(BadDisk),
 }
 
 /// A fault with its random parameters.
@@ -62,7 +64,9 @@ impl Fault {
             Self::One(step) => step.kind.drains() || step.aim.needs_guest(),
             Self::Outage(cause, _) | Self::ZoneLoss(cause) => cause == Cause::Term,
             Self::SlowLink(_) | Self::ZoneCut => true,
-            Self::KillsInTurn | Self::Repair | Self::Rules | Self::Downgrade => false,
+            Self::Disk(_) | Self::KillsInTurn | Self::Repair | Self::Rules | Self::Downgrade => {
+                false
+            }
         }
     }
 
@@ -95,7 +99,7 @@ pub fn plan(seed: u64, length: Length, setting: Setting<'_>, possible: Possible)
         }
     };
     let mut turns: Vec<Turn> = faults.into_iter().map(turn).collect();
-    if length == Length::Long && setting.nodes() > 1 {
+    if length == Length::Long && !matches!(setting, Setting::Single | Setting::BadDisks) {
         turns.extend(finale(seed, possible).into_iter().map(Turn::of));
     }
     turns
@@ -122,6 +126,17 @@ fn faults(seed: u64, length: Length, setting: Setting<'_>, possible: Possible) -
             let steps = steps.filter(|step| alone.contains(&step.kind));
             faults.extend(steps.map(|step| One(Step { node: 1, ..step })));
             faults.push(Rules);
+        }
+        (Setting::BadDisks, _) => {
+            let damages = (0..8).map(|number| BadDisk::Damaged(seed * 8 + number));
+            let copies = [BadDisk::Outdated, BadDisk::Cloned].repeat(2);
+            faults.extend(
+                damages
+                    .chain(copies)
+                    .chain(possible.full_disks.then_some(BadDisk::Tight))
+                    .map(Fault::Disk),
+            );
+            faults.extend([1, all].map(|count| Outage(PowerCut, count)));
         }
         (Setting::Zones(_), Length::Short) => {}
         (_, Length::Short) => {

@@ -277,6 +277,16 @@ impl Broker {
         self.wait_end(limit).code()
     }
 
+    /// Waits for the ready line of the newest start. Returns how the process has ended if it ends first.
+    pub fn wait_ready_or_end(&mut self, limit: Duration) -> Option<ExitStatus> {
+        let child = self.child.as_mut().expect("the node was started");
+        let has_ended = until_blocking(limit, "the ready line", || {
+            let ended = child.try_wait().expect("own child").map(|_| true);
+            ended.or_else(|| self.log.find(Duration::ZERO, parse_ready).map(|_| false))
+        });
+        has_ended.then(|| self.wait_end(limit))
+    }
+
     /// Restarts the node with the same data directory and ports, and returns at once.
     pub fn respawn(&mut self) {
         assert!(self.child.is_none(), "{} still runs", self.name());

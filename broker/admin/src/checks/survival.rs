@@ -1,5 +1,5 @@
 //! Works out which failures the cluster would survive now, and what weakens it. Pure. A node that is Down or not reached counts as
-//! lost already, because a cluster without a majority cannot record that a node is Down.
+//! lost already, because a cluster without a majority cannot record that a node is Down. So does a replica that has not caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,10 +170,12 @@ impl<'a> Losses<'a> {
     }
 
     fn advice(&self, if_all_are_present: &'static str) -> &'static str {
-        if self.present.len() == self.status.nodes.len() {
+        if self.present.len() < self.status.nodes.len() {
+            BRING_BACK
+        } else if self.status.lagging.is_empty() {
             if_all_are_present
         } else {
-            BRING_BACK
+            "wait until all replicas have caught up"
         }
     }
 
@@ -186,7 +188,7 @@ impl<'a> Losses<'a> {
     /// How many further nodes may fail, whichever they are. `None` if a group has no majority now.
     fn spare_nodes(&self) -> Option<usize> {
         let spare = self.status.voters.iter();
-        let fewest = spare.map(|(_, voters)| self.spare(voters, &[])).min()?;
+        let fewest = spare.map(|group| self.spare(group, &[])).min()?;
         fewest.filter(|_| self.status.without_quorum.is_empty())
     }
 
@@ -207,13 +209,13 @@ impl<'a> Losses<'a> {
     /// Tells whether the loss of these nodes would cost a majority that exists now.
     fn is_critical(&self, lost: &[&NodeStatus]) -> bool {
         let mut voters = self.status.voters.iter();
-        voters.any(|(_, ids)| self.spare(ids, &[]).is_some() && self.spare(ids, lost).is_none())
+        voters.any(|group| self.spare(group, &[]).is_some() && self.spare(group, lost).is_none())
     }
 
     /// The groups that would have no majority without these nodes.
     fn without(&self, lost: &[&NodeStatus]) -> Vec<GroupId> {
         let voters = self.status.voters.iter();
-        let lacking = voters.filter(|(_, voters)| self.spare(voters, lost).is_none());
+        let lacking = voters.filter(|group| self.spare(group, lost).is_none());
         let lacking = lacking
             .map(|(group, _)| group)
             .chain(&self.status.without_quorum);
@@ -225,12 +227,17 @@ impl<'a> Losses<'a> {
     }
 
     /// How many voters beyond a majority would be left. `None` if no majority would.
-    fn spare(&self, voters: &[NodeId], lost: &[&NodeStatus]) -> Option<usize> {
+    fn spare(
+        &self,
+        (group, voters): &(GroupId, Vec<NodeId>),
+        lost: &[&NodeStatus],
+    ) -> Option<usize> {
         let is_left =
             |id: &&NodeId| self.present.contains(*id) && lost.iter().all(|node| node.id != **id);
         voters
             .iter()
             .filter(is_left)
+            .filter(|id| !self.status.lagging.contains(&(*group, **id)))
             .count()
             .checked_sub(voters.len() / 2 + 1)
     }
@@ -404,5 +411,12 @@ mod tests {
             "the loss of any one node",
             &["the zone of n3 is not known"],
         );
+    }
+
+    #[test]
+    fn a_replica_that_has_not_caught_up_is_no_spare() {
+        let mut status = cluster("---", &[&[1, 2, 3], &[1, 2, 3]]);
+        status.lagging.push((GroupId(1), NodeId(3)));
+        assert_says(&status, "no loss of n1 or n2", &["have caught up"]);
     }
 }

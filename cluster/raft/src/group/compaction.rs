@@ -61,18 +61,14 @@ impl Group {
         let live = self.inner.machine.live_bytes();
         self.inner.snapshots.needed_bytes(live)
     }
-}
 
-#[cfg(test)]
-impl Group {
     /// Snapshots the applied state and purges the whole log before it.
     pub async fn compact(&self) -> Result<(), Stopped> {
         let (target, mut status) = (self.applied(), self.watch());
         loop {
             let reached = status.borrow_and_update().snapshot;
             if reached >= target {
-                let trigger = self.inner.raft.trigger();
-                return trigger.purge_log(reached).await.map_err(|_| Stopped);
+                return self.release(reached).await;
             }
             // The trigger does nothing while a snapshot is being written, so the loop repeats it.
             self.snapshot().await?;

@@ -16,6 +16,7 @@ use futures::future::join_all;
 
 use crate::proposer::Proposed;
 use crate::runtime::incarnation::Incarnation;
+use crate::runtime::members::outgrown_groups::{give_up_outgrown, outvoted_groups};
 use crate::runtime::node::Node;
 
 /// How often the backlogs are compared with their limits.
@@ -71,6 +72,7 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
         look.tick().await;
         let caught_up = incarnation.caught_up.borrow().clone();
         let held = node.measure_backlogs(&caught_up);
+        give_up_outgrown(&node, &incarnation, held);
         let (limits, level) = (node.backlogs.limits(), node.meta.read().feature_level());
         let is_exceeded = limits.is_exceeded(held);
         if level < FeatureLevel::EXACT_QUEUES || !is_exceeded && asked.is_empty() {
@@ -129,10 +131,12 @@ fn has_traffic(node: &Node, last: &mut (u64, Instant)) -> bool {
 
 /// The figures from which a cut follows. Both figures of a group come from one state: otherwise the excess from before a cut
 /// would shrink the queues again. A replica that is still loading shows the past, so it does not count.
+/// Nor does one in which this node is outvoted.
 fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, QueueSizes>) {
     let (mut held, mut sizes) = (Vec::new(), BTreeMap::new());
+    let outvoted = outvoted_groups(node, measure);
     for machine in node.machines() {
-        if node.backlogs.is_settled(machine.group()) {
+        if node.backlogs.is_settled(machine.group()) && !outvoted.contains(&machine.group()) {
             let state = machine.read();
             held.push(state.backlog());
             let sessions = state.sessions();

@@ -17,7 +17,7 @@ use flotte_proto::{
 use prost::Message;
 
 use crate::runtime::devices::reading;
-use crate::runtime::members::unfit_groups::size_of_group;
+use crate::runtime::members::unfit_groups::answer_size;
 use crate::runtime::node::{Node, Replica};
 
 /// The limits of one response: copies and bytes. Responses share the stream with consensus.
@@ -58,8 +58,8 @@ pub async fn read_sessions(node: Arc<Node>, from: NodeId, request: SessionsReque
             ..SessionsResponse::default()
         },
         Some(Ask::Many(asked)) => many(&replica, asked),
-        Some(Ask::Size(_)) => SessionsResponse {
-            size: Some(size_of_group(&node, &replica)),
+        Some(Ask::Size(asked)) => SessionsResponse {
+            size: Some(answer_size(&node, &replica, asked).await),
             ..SessionsResponse::default()
         },
         ask => match read(&replica, ask) {

@@ -9,6 +9,7 @@ pub mod read_index;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_base::task::Tasks;
@@ -33,6 +34,7 @@ pub struct Incarnation {
     pub me: NodeRef,
     /// The meta index of this incarnation's Up.
     pub up_index: u64,
+    pub began: Instant,
     pub links: Links,
     pub barrier: Barriers,
     /// The barrier at which a replay waits for the `routings` of all nodes.

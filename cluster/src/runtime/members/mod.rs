@@ -9,6 +9,7 @@ pub mod join_requests;
 pub mod leader_balance;
 pub mod leaving;
 pub mod meta_leader;
+pub mod outgrown_groups;
 pub mod probes;
 pub mod replicas;
 pub mod shape;

@@ -2,8 +2,9 @@
 //! reports a group that is too large: the group's leader then takes the move back, and the planner chooses another node. A replica
 //! that has started is never refused, because a change of voters that has begun may need it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::GroupId;
@@ -18,18 +19,25 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tracing::warn;
 
+use crate::runtime::devices;
 use crate::runtime::node::{Node, Replica};
 
 /// How often the verdicts are checked while there are any.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A group may try again after the first time if the node has room now, and after the second in any case: it may have shrunk.
+/// A group may try again after the first time if the node has room now, and after the second in any case.
 const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
 /// The timeout for the size of a group, and for the commit of a report.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// How long a holder may take to replace its snapshot.
+const COMPACT_MAX: Duration = Duration::from_secs(10);
 
 /// The groups that are moving to this node, and those that did not fit.
 #[derive(Default)]
-pub struct Verdicts(Mutex<BTreeMap<GroupId, Verdict>>);
+pub struct Verdicts {
+    all: Mutex<BTreeMap<GroupId, Verdict>>,
+    /// The groups that this node has given up. They return only if they can grow here.
+    outgrown: Mutex<BTreeSet<GroupId>>,
+}
 
 #[derive(Clone, Copy)]
 struct Verdict {
@@ -41,7 +49,7 @@ struct Verdict {
 
 /// Tells whether the replica of a group may start. A new one waits for its verdict.
 pub fn may_start(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
-    let verdict = node.verdicts.0.lock().get(&id).copied();
+    let verdict = node.verdicts.all.lock().get(&id).copied();
     match verdict.map(|one| one.unfit_since.is_none()) {
         Some(true) => true,
         // While the move is taken back, this node counts as outgoing, and the leader may still be sending the snapshot.
@@ -50,35 +58,68 @@ pub fn may_start(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
     }
 }
 
+/// Reports a local replica as unfit, so that the planner does not bring it back at once.
+pub fn note_outgrown(node: &Node, id: GroupId) {
+    let Some(replica) = node.replica(id) else {
+        return;
+    };
+    let verdict = Verdict {
+        size: size_of_group(node, &replica),
+        cause: Cause::Repair,
+        unfit_since: Some(Instant::now()),
+    };
+    node.verdicts.outgrown.lock().insert(id);
+    node.verdicts.all.lock().insert(id, verdict);
+    node.meta.touch_membership();
+}
+
 /// Answers another node's question about a local replica.
-pub fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
+pub async fn answer_size(node: &Node, replica: &Replica, asked: SizeAsked) -> GroupSize {
+    if asked.compact {
+        // If this fails, the answer has the size of the old snapshot.
+        let _ = tokio::time::timeout(COMPACT_MAX, replica.group.compact()).await;
+    }
+    size_of_group(node, replica)
+}
+
+fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
     let (held, group) = (replica.machine.backlog(), &replica.group);
+    let retained_memory_bytes = replica.machine.read().retained_usage().memory;
     GroupSize {
         memory_bytes: held.memory_bytes,
         least_memory_bytes: held.least_memory_bytes,
         backlog_bytes: held.disk_bytes,
         snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
         usage: Some(replica.machine.users().all().into()),
-        retained_memory_bytes: 0,
+        retained_memory_bytes,
         memory_limit_bytes: node.backlogs.budget().memory_bytes,
     }
 }
 
 /// Judges each move to this node, and commits the groups that do not fit. Runs until the process ends.
 pub async fn judge_moves(node: Arc<Node>) {
-    let mut membership = node.meta.membership();
+    let (mut membership, mut measured) = (node.meta.membership(), Instant::now());
     loop {
         membership.borrow_and_update();
         let placement = node.meta.read().placement().clone();
+        if measured.elapsed() >= RETRY_AFTER[0] {
+            join_all(
+                placement
+                    .iter()
+                    .map(|(id, assigned)| measure_again(&node, *id, assigned)),
+            )
+            .await;
+            measured = Instant::now();
+        }
         let mut waits = false;
         for (id, assigned) in &placement {
-            let known = node.verdicts.0.lock().get(id).copied();
+            let known = node.verdicts.all.lock().get(id).copied();
             let verdict = match known {
                 Some(verdict) => review(&node, *id, assigned, verdict),
                 None if !is_new(&node, *id, assigned) => continue,
                 None => judge(&node, *id, assigned).await,
             };
-            let mut verdicts = node.verdicts.0.lock();
+            let mut verdicts = node.verdicts.all.lock();
             match verdict {
                 Some(verdict) => verdicts.insert(*id, verdict),
                 None => verdicts.remove(id),
@@ -112,36 +153,70 @@ fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
 /// Returns `None` while this node is not Up, or no node that has the group answers.
 async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
     node.incarnation()?;
-    let verdict = Verdict {
-        size: ask_size(node, id, assigned).await?,
-        cause: cause(node, assigned),
+    let mut verdict = Verdict {
+        size: expected_size(node, id, assigned).await?,
+        cause: cause(node, id, assigned),
         unfit_since: None,
     };
+    if is_outgrown(node, id) && lack(node, id, &verdict) == Lack::default() {
+        verdict.size = ask_size(node, id, assigned, SizeAsked { compact: true }).await?;
+    }
     Some(verdict.with(id, lack(node, id, &verdict)))
 }
 
-fn cause(node: &Node, assigned: &ReplicaSet) -> Cause {
+fn is_outgrown(node: &Node, id: GroupId) -> bool {
+    node.verdicts.outgrown.lock().contains(&id)
+}
+
+/// Updates the size of an unfit group, because it may have shrunk.
+async fn measure_again(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<()> {
+    node.verdicts.all.lock().get(&id)?.unfit_since?;
+    let size = expected_size(node, id, assigned).await?;
+    node.verdicts.all.lock().get_mut(&id)?.size = size;
+    Some(())
+}
+
+/// The size in which a group would come. One that has outgrown this node gets a new snapshot first.
+async fn expected_size(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<GroupSize> {
+    let mut size = ask_size(node, id, assigned, SizeAsked::default()).await?;
+    if is_outgrown(node, id) {
+        size.snapshot_bytes = size.snapshot_bytes.min(Need::of(&size, 0).stored_bytes());
+    }
+    Some(size)
+}
+
+fn cause(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Cause {
+    if is_outgrown(node, id) {
+        return Cause::Repair;
+    }
     let meta = node.meta.read();
     let size = Layout::new(meta.members()).size(meta.settings().replication_factor as usize);
     Cause::of(assigned, meta.members(), size)
 }
 
 /// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
-async fn ask_size(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<GroupSize> {
+async fn ask_size(
+    node: &Node,
+    id: GroupId,
+    assigned: &ReplicaSet,
+    asked: SizeAsked,
+) -> Option<GroupSize> {
     let is_up = |id| node.meta.read().members().get(id).is_some_and(|one| one.up);
-    let answers = assigned
-        .former
-        .iter()
-        .filter(|id| is_up(*id))
-        .map(|holder| {
-            let request = SessionsRequest {
-                group: id.0,
-                index: 0,
-                ask: Some(Ask::Size(SizeAsked::default())),
-            };
-            node.network
-                .call(*holder, Body::SessionsRequest(request), ANSWER_MAX)
-        });
+    let holders = if assigned.moving {
+        &assigned.former
+    } else {
+        &assigned.members
+    };
+    let limit = ANSWER_MAX + COMPACT_MAX * u32::from(asked.compact);
+    let answers = holders.iter().filter(|id| is_up(*id)).map(|holder| {
+        let request = SessionsRequest {
+            group: id.0,
+            index: 0,
+            ask: Some(Ask::Size(asked)),
+        };
+        node.network
+            .call(*holder, Body::SessionsRequest(request), limit)
+    });
     let answers = join_all(answers).await;
     let sizes = answers.into_iter().filter_map(|answer| match answer {
         Ok(Body::SessionsResponse(response)) => response.size,
@@ -157,6 +232,12 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
         .as_ref()
         .is_some_and(|one| one.group.status().voters.contains(&node.id))
     {
+        // A replica that is given up votes until its move has ended.
+        let is_recent = |since: Instant| assigned.moving || since.elapsed() < RETRY_AFTER[0];
+        if is_outgrown(node, id) && verdict.unfit_since.is_some_and(is_recent) {
+            return Some(verdict);
+        }
+        node.verdicts.outgrown.lock().remove(&id);
         return None;
     }
     let Some(since) = verdict.unfit_since else {
@@ -171,7 +252,7 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
         return is_incoming(node, assigned).then(|| verdict.with(id, lack));
     };
     // The next move of the group may have another cause.
-    let cause = cause(node, assigned);
+    let cause = cause(node, id, assigned);
     let fits = || lack(node, id, &Verdict { cause, ..verdict }) == Lack::default();
     let [soonest, latest] = RETRY_AFTER.map(|time| since.elapsed() >= time);
     // A replica that has started waits until its move is taken back.
@@ -182,7 +263,7 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
 fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
     let groups = node.meta.read().placement().len().max(1) as u64;
     let need = |size| Need::of(size, node.config.queue_memory_bytes / groups);
-    let verdicts = node.verdicts.0.lock().clone();
+    let verdicts = node.verdicts.all.lock().clone();
     let coming = verdicts
         .iter()
         .filter(|(other, one)| **other != id && one.unfit_since.is_none());
@@ -193,10 +274,19 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         let (held, stored) = node.replica(*other).map(arrived).unwrap_or_default();
         let mut rest = need(&one.size);
         rest.backlog = rest.backlog.beyond(held);
+        rest.retained_bytes = rest.retained_bytes.saturating_sub(
+            node.machine_of(*other)
+                .map_or(0, |here| here.read().retained_usage().memory),
+        );
         promised = promised.and(rest);
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
+    let of_meta = node.meta.read().retained().memory();
+    let retained_budget =
+        Some(node.retained_budget.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
     let capacity = Capacity {
+        retained_bytes: of_meta + devices::usage(node).1,
+        retained_budget: retained_budget.unwrap_or(u64::MAX),
         clients_budget: clients_budget(node),
         limits: node.backlogs.budget(),
         held: node.backlog(),
@@ -245,7 +335,7 @@ impl Verdict {
 
 /// Commits the groups that do not fit. Returns whether the cluster knew them already.
 async fn report(node: &Node) -> bool {
-    let verdicts = node.verdicts.0.lock().clone();
+    let verdicts = node.verdicts.all.lock().clone();
     let unfit = verdicts.iter().filter(|(_, one)| one.unfit_since.is_some());
     // Below feature level 9 no replica counts as incoming, so there is never anything to report.
     let groups: Vec<u32> = unfit.map(|(id, _)| id.0).collect();

@@ -111,6 +111,8 @@ pub struct Status {
     pub moving: Vec<GroupId>,
     /// The groups whose local replica has not caught up in this incarnation.
     pub behind: Vec<GroupId>,
+    /// The replicas that have not caught up since their node came Up, on whichever node.
+    pub lagging: Vec<(GroupId, NodeId)>,
     /// The groups that have lacked a voter since this node came Up, and are getting one.
     pub growing: Vec<GroupId>,
     /// The session groups for which no node has confirmed a quorum for some seconds.

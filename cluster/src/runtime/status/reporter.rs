@@ -72,6 +72,12 @@ impl Reporter {
             status.growing = growing(node, &incarnation);
             status.without_quorum = node.without_quorum.lock().clone();
             status.behind = behind(node, &incarnation);
+            status.lagging.extend(
+                node.lagging
+                    .lock()
+                    .iter()
+                    .map(|one| (GroupId(one.group), NodeId(one.node_id))),
+            );
             status.links = incarnation.links.queued();
             status.link_parts = incarnation.inbox.lock().receiver.held_in_parts();
             status.proposals = incarnation.proposers.pending();

@@ -61,7 +61,7 @@ impl Limits {
     }
 
     /// The use and the limit of the resource that belongs to a measure.
-    fn resource(self, held: BacklogSum, measure: Measure) -> (u64, u64) {
+    pub fn resource(self, held: BacklogSum, measure: Measure) -> (u64, u64) {
         match measure {
             Measure::Resident => (held.memory_bytes, self.memory_bytes),
             Measure::Whole => (held.disk_bytes, self.disk_bytes),

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use flotte_cluster_state::group::BacklogSum;
+use flotte_proto::Measure;
 
 use super::backlogs::Limits;
 
@@ -87,6 +88,14 @@ impl Budget {
         Limits {
             memory_bytes: self.set.memory_bytes.unwrap_or(self.derived.memory_bytes),
             disk_bytes: self.set.disk_bytes.unwrap_or(self.derived.disk_bytes),
+        }
+    }
+
+    /// Tells whether the operator has set the limit of this resource.
+    pub fn is_set(&self, measure: Measure) -> bool {
+        match measure {
+            Measure::Resident => self.set.memory_bytes.is_some(),
+            Measure::Whole => self.set.disk_bytes.is_some(),
         }
     }
 

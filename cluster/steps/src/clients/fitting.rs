@@ -33,6 +33,8 @@ pub struct Need {
     pub backlog: BacklogSum,
     /// Its sessions and wills.
     pub clients: Usage,
+    /// The memory of the retained messages of its device topics.
+    pub retained_bytes: u64,
 }
 
 /// What a node has for further replicas.
@@ -45,6 +47,9 @@ pub struct Capacity {
     pub memory: Option<Memory>,
     /// The sessions and wills that the node can take before the cluster refuses new ones.
     pub clients_budget: Usage,
+    /// The memory of the retained messages here, and the memory from which on the cluster refuses new ones.
+    pub retained_bytes: u64,
+    pub retained_budget: u64,
 }
 
 /// The bytes that a node lacks.
@@ -85,13 +90,25 @@ impl Need {
         Self {
             backlog,
             clients: size.usage.unwrap_or_default().into(),
+            retained_bytes: size.retained_memory_bytes,
         }
     }
 
     pub fn and(mut self, other: Self) -> Self {
         self.backlog = [self.backlog, other.backlog].into_iter().sum();
         self.clients += other.clients;
+        self.retained_bytes += other.retained_bytes;
         self
+    }
+
+    /// All its memory.
+    fn memory_bytes(&self) -> u64 {
+        self.backlog.memory_bytes + memory_of(self.clients) + self.retained_bytes
+    }
+
+    /// An upper estimate of its snapshot.
+    pub fn stored_bytes(&self) -> u64 {
+        self.backlog.disk_bytes + memory_of(self.clients) + self.retained_bytes
     }
 }
 
@@ -114,10 +131,11 @@ impl Capacity {
     fn for_evening(mut self, size: &GroupSize) -> Self {
         if self.is_much_smaller(size) {
             self.limits.memory_bytes /= 2;
+            self.retained_budget /= 2;
         }
         if let Some(memory) = &mut self.memory {
-            memory.obtainable =
-                (memory.obtainable / 10 * 9).saturating_sub(size.least_memory_bytes);
+            memory.obtainable = (memory.obtainable / 10 * 9)
+                .saturating_sub(size.least_memory_bytes + size.retained_memory_bytes);
         }
         self
     }
@@ -127,6 +145,7 @@ impl Capacity {
         let lower = |limit: &mut u64| *limit -= *limit / 5;
         lower(&mut self.limits.memory_bytes);
         lower(&mut self.limits.disk_bytes);
+        lower(&mut self.retained_budget);
         lower(&mut self.clients_budget.sessions);
         lower(&mut self.clients_budget.bytes);
         if let Some(memory) = &mut self.memory {
@@ -138,7 +157,7 @@ impl Capacity {
     /// The holders may be above their limits, so a similar node needs only the memory itself.
     fn for_order(mut self, size: &GroupSize) -> Self {
         if !self.is_much_smaller(size) {
-            self.limits = Limits::NONE;
+            (self.limits, self.retained_budget) = (Limits::NONE, u64::MAX);
         }
         self
     }
@@ -148,21 +167,28 @@ impl Capacity {
     }
 
     pub fn lack(&self, need: Need) -> Lack {
-        let own = need.backlog;
-        if own.memory_bytes.max(own.disk_bytes) + memory_of(need.clients) <= SMALL_BYTES {
+        if need.memory_bytes().max(need.stored_bytes()) <= SMALL_BYTES {
             return Lack::default();
         }
-        let Need { backlog, clients } = need.and(self.promised);
+        let all @ Need {
+            backlog, clients, ..
+        } = need.and(self.promised);
         let for_queues = self.held.memory_bytes + backlog.memory_bytes;
         let above_high_water = self.memory.map_or(0, |memory| {
-            let used = memory.used + backlog.memory_bytes + memory_of(clients);
+            let used = memory.used + all.memory_bytes();
             used.saturating_sub(memory.high_water.min(memory.obtainable))
         });
         let on_disk = self.held.disk_bytes + backlog.disk_bytes;
         let above_limit = for_queues.saturating_sub(self.limits.memory_bytes);
         let above_budget = memory_of(clients.without(self.clients_budget));
+        let above_retained = (self.retained_bytes + all.retained_bytes)
+            .saturating_sub(self.retained_budget)
+            .min(need.retained_bytes);
         Lack {
-            memory_bytes: above_high_water.max(above_limit).max(above_budget),
+            memory_bytes: above_high_water
+                .max(above_retained)
+                .max(above_limit)
+                .max(above_budget),
             disk_bytes: on_disk.saturating_sub(self.limits.disk_bytes),
         }
     }
@@ -200,6 +226,8 @@ mod tests {
                 high_water: 96 * MIB,
                 obtainable: 128 * MIB,
             }),
+            retained_bytes: 0,
+            retained_budget: 24 * MIB,
             clients_budget: Usage::MAX,
         }
     }
@@ -302,5 +330,21 @@ mod tests {
             };
             assert_eq!(Cause::of(&assigned, &members, 2), cause, "{former:?}");
         }
+    }
+
+    #[test]
+    fn device_topics_count_against_the_memory_and_the_retained_limit() {
+        let devices = |mib: u64| GroupSize {
+            retained_memory_bytes: mib * MIB,
+            ..GroupSize::default()
+        };
+        let holding = Capacity {
+            retained_bytes: 19 * MIB,
+            ..capacity(0)
+        };
+        let lacks = |cause, mib| lacking(holding.for_move(cause, &devices(mib)), devices(mib));
+        assert_eq!([3, 7].map(|mib| lacks(Cause::Evening, mib)), [0, 2]);
+        assert_eq!(lacks(Cause::Repair, 3), 2);
+        assert_eq!([7, 80].map(|mib| lacks(Cause::Order, mib)), [0, 8]);
     }
 }

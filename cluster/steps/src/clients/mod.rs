@@ -14,6 +14,7 @@ mod legacy;
 pub mod member;
 pub mod open;
 pub mod outbox;
+pub mod outgrown;
 pub mod payloads;
 pub mod remote;
 #[cfg(test)]

@@ -4,9 +4,7 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::MetaState;
 
 /// The groups that can commit only by writing to a full disk. `voters` are those of the meta group.
-/// The disk of `me` counts as free: the node knows its state sooner than the lease does, and refuses all data while it is full.
-pub fn full_groups(me: NodeId, meta: &MetaState, voters: &[NodeId], full: &[u64]) -> Vec<GroupId> {
-    let full: Vec<u64> = full.iter().copied().filter(|id| *id != me.0).collect();
+pub fn full_groups(meta: &MetaState, voters: &[NodeId], full: &[u64]) -> Vec<GroupId> {
     if full.is_empty() {
         return Vec::new();
     }
@@ -14,7 +12,7 @@ pub fn full_groups(me: NodeId, meta: &MetaState, voters: &[NodeId], full: &[u64]
     let placed = meta.placement().iter();
     let all = placed.map(|(group, assigned)| (*group, &assigned.members[..]));
     all.chain([(GroupId::META, voters)])
-        .filter(|(_, members)| is_full(members, &full, is_up))
+        .filter(|(_, members)| is_full(members, full, is_up))
         .map(|(group, _)| group)
         .collect()
 }

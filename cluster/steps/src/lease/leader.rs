@@ -7,7 +7,7 @@ use std::time::Duration;
 use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_state::meta::MetaState;
 use flotte_proto::renew_response::Result as Response;
-use flotte_proto::{Down, Lease, RenewRequest, RenewResponse};
+use flotte_proto::{Down, LaggingReplica, Lease, RenewRequest, RenewResponse};
 
 use super::relay::Relay;
 use super::table::{Answer, LeaseTable, Renewal, Timing, UpNode};
@@ -23,6 +23,8 @@ pub struct LeaseLeader<T> {
     declared: BTreeSet<(NodeRef, NodeRef)>,
     /// The members whose disk was full at their last renewal. A node that is Down stays here: a full disk may be the cause.
     full: BTreeSet<NodeId>,
+    /// The replicas that had not caught up at the last renewal of their node.
+    behind: Vec<LaggingReplica>,
     /// This node had an Up incarnation at the last tick.
     is_up: bool,
     /// How often to call [`Self::handle_tick`].
@@ -46,6 +48,7 @@ impl<T> LeaseLeader<T> {
             term_led: None,
             declared: BTreeSet::new(),
             full: BTreeSet::new(),
+            behind: Vec::new(),
             is_up: false,
             tick: down_after / 20,
             slow_tick: down_after / 8,
@@ -58,7 +61,7 @@ impl<T> LeaseLeader<T> {
         let term_led = (leader == Some(self.me)).then_some(term);
         // Reset on each new term: another node may have led and granted leases in between.
         if std::mem::replace(&mut self.term_led, term_led) != term_led {
-            (self.relay, self.declared, self.full) = Default::default();
+            (self.relay, self.declared, self.full, self.behind) = Default::default();
             self.table.handle_leadership(false, now_ns);
             self.table.handle_leadership(term_led.is_some(), now_ns);
         }
@@ -76,6 +79,8 @@ impl<T> LeaseLeader<T> {
         self.relay.keep(|id| up.iter().any(|up| up.node.node == id));
         self.declared.retain(|(_, target)| meta.is_up(*target));
         self.full.retain(|id| meta.members().contains_key(id));
+        self.behind
+            .retain(|one| up.iter().any(|up| up.node.node.0 == one.node_id));
         self.table.handle_members(&up, meta.index(), now_ns);
         self.table.handle_expelled(&expelled);
     }
@@ -83,6 +88,14 @@ impl<T> LeaseLeader<T> {
     pub fn handle_request(&mut self, mut request: RenewRequest, caller: T) {
         self.relay.take(&mut request);
         let node = NodeRef::new(request.node_id, request.incarnation);
+        let node_id = request.node_id;
+        self.behind.retain(|one| one.node_id != node_id);
+        self.behind.extend(
+            request
+                .behind
+                .iter()
+                .map(|&group| LaggingReplica { node_id, group }),
+        );
         if request.full {
             self.full.insert(node.node);
         } else {
@@ -158,6 +171,7 @@ impl<T> LeaseLeader<T> {
                     lowest_applied,
                     kicks: self.relay.for_node(node),
                     kicked: self.relay.kicked(),
+                    behind: self.behind.clone(),
                     full: self.full.iter().map(|id| id.0).collect(),
                     sightings: Vec::new(),
                 }),

@@ -22,7 +22,7 @@ pub struct Move {
 }
 
 impl Move {
-    pub(super) fn numbered(group: GroupId, assigned: &ReplicaSet, to: Vec<NodeId>) -> Move {
+    pub fn numbered(group: GroupId, assigned: &ReplicaSet, to: Vec<NodeId>) -> Move {
         Move {
             group,
             from: assigned.members.clone(),

@@ -1,0 +1,140 @@
+//! Gives up the replicas that have outgrown this node, if the other voters can hold them. The group then goes on as if this node were
+//! dead, and the planner looks for another one. This node keeps its clients, and reads their queues from the other replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_base::tick;
+use flotte_cluster_state::group::BacklogSum;
+use flotte_cluster_steps::clients::outgrown::to_give_up;
+use flotte_cluster_steps::membership::Move;
+use flotte_proto::envelope::Body;
+use flotte_proto::meta_command::Command;
+use flotte_proto::{LoadRequest, Measure};
+use futures::future::join_all;
+use tracing::warn;
+
+use super::unfit_groups::note_outgrown;
+use crate::runtime::incarnation::Incarnation;
+use crate::runtime::node::{LogKey, Node};
+
+const MEASURES: [Measure; 2] = [Measure::Resident, Measure::Whole];
+/// How often the other voters are asked for their sizes: from a quarter of a limit on, and otherwise.
+const ASK_OFTEN: Duration = Duration::from_secs(1);
+const ASK_SELDOM: Duration = Duration::from_secs(60);
+
+/// Keeps the sizes of the other voters up to date. Runs until the process ends.
+pub async fn ask_sizes(node: Arc<Node>) {
+    let (mut look, mut asked_all) = (tick::interval(ASK_OFTEN), Instant::now());
+    loop {
+        look.tick().await;
+        let uses = MEASURES.map(|measure| node.backlogs.budget().resource(node.backlog(), measure));
+        let asks_all =
+            uses.iter().any(|(used, limit)| *used > limit / 4) || asked_all.elapsed() > ASK_SELDOM;
+        let mut peers = BTreeSet::new();
+        for group in node.session_groups() {
+            peers.extend(group.status().voters.iter().filter(|id| **id != node.id));
+        }
+        if asks_all {
+            asked_all = Instant::now();
+            let members = node.meta.read().members().clone();
+            node.backlogs
+                .sizes
+                .lock()
+                .0
+                .retain(|id, _| members.contains_key(id));
+        } else {
+            peers.retain(|id| !node.backlogs.sizes.lock().0.contains_key(id));
+        }
+        join_all(peers.into_iter().map(|peer| ask_size(&node, peer))).await;
+    }
+}
+
+async fn ask_size(node: &Node, peer: NodeId) {
+    let request = Body::LoadRequest(LoadRequest::default());
+    // A node that is starting has not measured itself yet.
+    if let Ok(Body::LoadResponse(load)) = node.network.call(peer, request, ASK_OFTEN).await
+        && load.size.is_none_or(|size| size.memory_bytes > 0)
+    {
+        node.backlogs.sizes.lock().0.insert(peer, load.size);
+    }
+}
+
+/// The local groups in which this node must not cut for a resource.
+pub fn outvoted_groups(node: &Node, measure: Measure) -> BTreeSet<GroupId> {
+    let groups = node.session_groups().into_iter();
+    groups
+        .filter(|group| node.is_outvoted(group, measure))
+        .map(|group| group.id())
+        .collect()
+}
+
+/// Gives up replicas while the `held` backlogs exceed what this node has for them.
+pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum) {
+    let (budget, mut lacks_memory) = (node.backlogs.budget(), false);
+    for measure in MEASURES {
+        let (used, limit) = budget.resource(held, measure);
+        if used <= limit {
+            continue;
+        }
+        let size = |id: GroupId| {
+            Some((
+                id,
+                budget.resource(node.machine_of(id)?.backlog(), measure).0,
+            ))
+        };
+        let candidates = outvoted_groups(node, measure).into_iter().filter_map(size);
+        for group in to_give_up(candidates.collect(), used, limit) {
+            lacks_memory |= measure == Measure::Resident;
+            let moved = move_away(node, group).filter(|_| node.lease.held());
+            if node
+                .is_due(LogKey::Outgrown(group, moved.is_some()))
+                .is_some()
+            {
+                let resource = if measure == Measure::Resident {
+                    "memory"
+                } else {
+                    "disk"
+                };
+                let next = if moved.is_some() {
+                    "gives up its replica"
+                } else {
+                    "keeps its replica until the others can do without it"
+                };
+                warn!(%group, used, limit, "the queues have outgrown the {resource} of this node, so it {next}");
+            }
+            if let Some(moved) = moved {
+                note_outgrown(node, group);
+                // A repeated proposal has no effect.
+                drop(incarnation.proposers.meta(Command::Place(moved.into())));
+            }
+        }
+    }
+    node.backlogs
+        .lacks_memory
+        .store(lacks_memory, Ordering::Relaxed);
+}
+
+/// The move that takes this node out of a group. All other voters must be there, and stay.
+fn move_away(node: &Node, group: GroupId) -> Option<Move> {
+    let meta = node.meta.read();
+    let assigned = meta
+        .placement()
+        .get(&group)
+        .filter(|one| !one.moving && one.names(node.id))?;
+    let others = Vec::from_iter(assigned.members.iter().copied().filter(|id| *id != node.id));
+    let stays = |id: &NodeId| {
+        meta.members()
+            .get(id)
+            .is_some_and(|one| one.up && !one.draining && !one.leaving)
+            && node.network.connected(*id)
+            && node.backlogs.sizes.lock().0.contains_key(id)
+    };
+    let may_move =
+        meta.feature_level() >= FeatureLevel::ZONES && others.len() > 1 && others.iter().all(stays);
+    may_move.then(|| Move::numbered(group, assigned, others))
+}

@@ -1,0 +1,86 @@
+//! Decides which replicas a node gives up when its backlogs reach a derived limit. Pure.
+//!
+//! A cut deletes messages at all replicas. So a node must not cut a group whose other voters are a majority with clearly larger
+//! machines: it is *outvoted* there. It compares machines, not loads, so that equal nodes never outvote each other.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_proto::{Measure, NodeSize};
+
+/// The sizes that the members have last reported. `None` stands for an older version.
+#[derive(Debug, Default)]
+pub struct Sizes(pub BTreeMap<NodeId, Option<NodeSize>>);
+
+impl Sizes {
+    /// The size that a majority of `voters` has, if that is over a quarter more than that of `me`. A member that has never answered
+    /// counts as large, or its restart would cause a cut.
+    pub fn outvoting(&self, me: NodeId, voters: &[NodeId], measure: Measure) -> Option<u64> {
+        let bytes = |id: &NodeId| match (self.0.get(id), measure) {
+            (None, _) => u64::MAX,
+            (Some(None), _) => 0,
+            (Some(Some(size)), Measure::Resident) => size.memory_bytes,
+            (Some(Some(size)), Measure::Whole) => size.disk_bytes,
+        };
+        let mut all = Vec::from_iter(voters.iter().map(bytes));
+        all.sort_unstable_by_key(|bytes| Reverse(*bytes));
+        let (of_majority, own) = (*all.get(voters.len() / 2)?, bytes(&me));
+        (of_majority > own.saturating_add(own / 4)).then_some(of_majority)
+    }
+}
+
+/// Chooses the largest `candidates`, until the `held` bytes fit into the limit. Very small ones stay, because they would free nothing.
+pub fn to_give_up(mut candidates: Vec<(GroupId, u64)>, mut held: u64, limit: u64) -> Vec<GroupId> {
+    let least = limit / 16 / candidates.len().max(1) as u64;
+    candidates.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));
+    let mut chosen = Vec::new();
+    for (group, bytes) in candidates {
+        if held > limit && bytes > least {
+            held = held.saturating_sub(bytes);
+            chosen.push(group);
+        }
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the first of these disks is outvoted. Further voters have never answered.
+    fn is_outvoted(disks: &[u64], voters: u64) -> bool {
+        let size = |&disk_bytes| {
+            Some(NodeSize {
+                disk_bytes,
+                memory_bytes: 1,
+            })
+        };
+        let sizes = Sizes((0..).map(NodeId).zip(disks.iter().map(size)).collect());
+        let voters = Vec::from_iter((0..voters).map(NodeId));
+        sizes
+            .outvoting(NodeId(0), &voters, Measure::Whole)
+            .is_some()
+    }
+
+    #[test]
+    fn only_a_clearly_larger_majority_outvotes_a_node() {
+        assert!(is_outvoted(&[100, 130, 900], 3));
+        assert!(is_outvoted(&[100, 900], 3));
+        assert!(is_outvoted(&[100, 50, 900, 900, 900], 5));
+        assert!(!is_outvoted(&[100, 120, 900], 3));
+        assert!(!is_outvoted(&[100, 100], 3));
+        assert!(!is_outvoted(&[100, 900], 2));
+        assert!(!is_outvoted(&[100], 1));
+    }
+
+    #[test]
+    fn the_largest_replicas_go_until_the_rest_fits() {
+        let candidates = Vec::from_iter((1..).map(GroupId).zip([30, 1, 50]));
+        let chosen = [100, 140, 900].map(|held| to_give_up(candidates.clone(), held, 100));
+        assert_eq!(
+            chosen,
+            [vec![], vec![GroupId(3)], vec![GroupId(3), GroupId(1)]]
+        );
+    }
+}
