@@ -800,6 +800,22 @@ tests:
               runbook_url: deploy/docs/monitoring.md#flottediskdamaged
       - {eval_time: 70m, alertname: FlotteDiskDamaged, exp_alerts: []}
 
+  - name: one node heals, and later one stays in quarantine
+    interval: 1m
+    input_series:
+      - series: flotte_quarantined_nodes{job="flotte", instance="a"}
+        values: 0 1 0 1x5
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteNodeQuarantined, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FlotteNodeQuarantined
+        exp_alerts:
+          - exp_labels: {severity: critical, job: flotte}
+            exp_annotations:
+              summary: "A Flotte node has a bad disk, and does not heal"
+              description: "Its data is damaged, outdated, cloned or forked. `flotte ctl status` names it. Stop no other node."
+              runbook_url: deploy/docs/monitoring.md#flottenodequarantined
+
   - name: a limit is near
     interval: 1m
     input_series:

@@ -65,6 +65,16 @@ groups:
           description: "The node replaces it from memory. Do not restart it while flotte_disk_damaged is 1. Check its disk."
           runbook_url: deploy/docs/monitoring.md#flottediskdamaged
 
+      - alert: FlotteNodeQuarantined
+        expr: max by (namespace, job) (flotte_quarantined_nodes) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A Flotte node has a bad disk, and does not heal"
+          description: "Its data is damaged, outdated, cloned or forked. `flotte ctl status` names it. Stop no other node."
+          runbook_url: deploy/docs/monitoring.md#flottenodequarantined
+
       # A repair begins after ten minutes by default. A node that is cut off sees less than the others, so the best view counts.
       - alert: FlotteZoneAtRisk
         expr: |

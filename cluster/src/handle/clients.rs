@@ -172,7 +172,10 @@ impl Cluster {
             queue.device_patterns =
                 meta.device_patterns().active().topics().patterns().len() as u32;
         }
-        open.returning_only = self.is_full_for(group) && usage_of_open(open) != Usage::default();
+        // A full node has already chosen its clients. Those without a will may be new workers.
+        let is_chosen = self.is_full() && open.will.is_none();
+        open.returning_only =
+            !is_chosen && self.is_full_for(group) && usage_of_open(open) != Usage::default();
     }
 
     /// Returns the log index of the Open, and its reply.

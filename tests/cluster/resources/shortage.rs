@@ -170,6 +170,39 @@ fn a_client_with_a_backlog_gets_into_a_node_whose_disk_is_full() {
 }
 
 #[test]
+fn new_workers_get_into_a_node_whose_disk_is_full_and_other_clients_do_not_stay() {
+    let Some(volume) = Volume::mount(200) else {
+        skip!("nothing may be mounted here");
+    };
+    let node = Launch::new("full").data_dir(&volume.data()).start();
+    block_on(async {
+        for topic in ["a", "b", "c"] {
+            abandon(node.mqtt(), topic, &format!("$share/jobs/{topic}")).await;
+            publish_numbers(&mut publisher(node.mqtt()).await, topic, 0..3).await;
+        }
+        volume.fill();
+        wait_metric(&node, "flotte_disk_full", 1).await;
+        let mut workers = Vec::new();
+        for (topic, hello) in [
+            ("a", connect("clean")),
+            ("b", durable(Version::V5, "durable")),
+        ] {
+            let mut worker = Client::connect(node.mqtt(), Version::V5, hello).await;
+            worker.subscribe(&format!("$share/jobs/{topic}"), 1).await;
+            assert_eq!(numbers(&take(&mut worker, 3).await), [0, 1, 2]);
+            workers.push(worker);
+        }
+        let mut device = Client::connect(node.mqtt(), Version::V5, connect("device")).await;
+        device.patience = PATIENCE;
+        assert_eq!(device.recv_kind(14).await.reason(), BUSY);
+        assert_eq!(answer(&node, connect("device")).await, UNAVAILABLE);
+        for worker in &mut workers {
+            worker.fence().await;
+        }
+    });
+}
+
+#[test]
 fn a_node_at_its_limit_of_connections_is_not_ready() {
     let node = Launch::new("one")
         .env("FLOTTE_LIMITS__MAX_CONNECTIONS", 1)

@@ -9,12 +9,14 @@ mod memory;
 mod rate_limiter;
 mod send_buffers;
 mod shortage;
+mod worker_trials;
 
 pub use arrivals::Arrivals;
 pub use descriptors::Descriptors;
 pub use memory::{retained_budget, watch_memory};
 pub use rate_limiter::RateLimiter;
 pub use send_buffers::{SendBuffers, UNSENT_BYTES};
+pub use worker_trials::{TRIAL_MS, WorkerTrials};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -139,6 +141,7 @@ pub struct Admission {
     pub arrivals: Arrivals,
     /// The file descriptors available to clients.
     pub descriptors: Descriptors,
+    pub worker_trials: Mutex<WorkerTrials>,
     /// Tracks whether file descriptors ran short recently.
     pub shortage: Shortage,
     pub send_buffers: SendBuffers,
@@ -164,6 +167,7 @@ impl Admission {
             refused: Arc::default(),
             arrivals: Arrivals::default(),
             descriptors: Descriptors::default(),
+            worker_trials: Mutex::default(),
             shortage: Shortage::default(),
             send_buffers: SendBuffers::default(),
             surroundings: Mutex::new(memory::Surroundings::measure(config)),

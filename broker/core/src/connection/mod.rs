@@ -31,6 +31,7 @@ pub use worker::{Accepted, Worker};
 
 use std::future::poll_fn;
 use std::io;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -155,6 +156,8 @@ struct Rare {
     pacing: Option<Box<Pacing>>,
     /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
+    /// Set while the client is on trial as a worker, because the disk is full.
+    trial_ends_ms: Option<NonZeroU64>,
     /// The client is a bridge of a Flotte cluster.
     is_bridge: bool,
     /// The connection ends because of a takeover or a failed write.

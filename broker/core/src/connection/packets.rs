@@ -1,5 +1,7 @@
 //! Dispatches the packets of a connected client and checks the connection's timeouts.
 
+use std::time::Instant;
+
 use flotte_mqtt::packet::{Disconnect, Packet, PubAck, PubComp, PubRec, PubRel};
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Outbound, SessionError};
@@ -120,6 +122,29 @@ impl Connection {
         }
     }
 
+    fn trial_ends_ms(&self) -> Option<u64> {
+        Some(self.rare.as_ref()?.trial_ends_ms?.get())
+    }
+
+    /// Sends the client away if the disk is still full, unless it has joined a shared queue.
+    fn end_trial(&mut self) -> Result<(), End> {
+        self.rare.get_or_insert_default().trial_ends_ms = None;
+        let (shared, shares) = (&self.worker.shared, self.session.shares());
+        if !shared.cluster().is_full()
+            || shares
+                .iter()
+                .any(|share| shared.cluster().queue_route(share).is_some())
+        {
+            return Ok(());
+        }
+        shared
+            .admission
+            .worker_trials
+            .lock()
+            .handle_failure(&self.session.client, Instant::now());
+        Err(End::SentAway(ReasonCode::ServerBusy))
+    }
+
     /// Checks the timeouts for the login, the lease, keep-alive, stalled writes and unacknowledged publishes.
     pub(super) fn check_deadlines(&mut self) -> Result<(), End> {
         let now = self.worker.wheel.now_ms();
@@ -127,6 +152,9 @@ impl Connection {
         self.deadline.move_to(now + IDLE_MS);
         self.release(now);
         self.adapt_pace(now);
+        if self.trial_ends_ms().is_some_and(|end| end <= now) {
+            self.end_trial()?;
+        }
         if self.login_left_ms() == Some(0) {
             return Err(End::SentAway(ReasonCode::MaximumConnectTime));
         }
@@ -216,6 +244,7 @@ impl Connection {
         // The stall deadline is fixed. Other activity of the client must not postpone it.
         next = next.min(self.stalled_at(now).unwrap_or(next));
         next = next.min(self.held_until_ms().unwrap_or(next));
+        next = next.min(self.trial_ends_ms().unwrap_or(next));
         next = next.min(self.pacing_due_ms().unwrap_or(next));
         let Some(since) = self.unacked_since.ms() else {
             return self.deadline.move_to(next);

@@ -1,6 +1,7 @@
 //! Checks a CONNECT before it is committed: protocol rules, configured limits, authentication and ACL.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use flotte_auth::acl::{OwnRules, Subject};
 use flotte_auth::{Attempt, Identity, Proof, shown_name};
@@ -23,6 +24,8 @@ pub(in crate::connection) struct Admitted {
     pub(super) arrived: Arrived,
     /// The broker assigned the client id.
     pub(super) assigned: bool,
+    /// The disk is full, so the client may stay only as a worker.
+    pub(super) is_on_trial: bool,
     pub(in crate::connection) subject: Arc<Subject>,
     pub(super) proof: Proof,
     pub(in crate::connection) keep_alive_s: u16,
@@ -75,9 +78,10 @@ impl Arrival {
         if !shared.cluster().lease().held() {
             return Err(ReasonCode::ServerUnavailable.into());
         }
+        let mut is_on_trial = false;
         // A token may name the client only at the login.
         if !assigned || connect.clean_start {
-            self.check_shortage(&connect, &client).await?;
+            is_on_trial = self.check_shortage(&connect, &client).await?;
         }
         let ip = self.address().map(|address| address.ip());
         // Check before the login, so that a banned client costs no password hash.
@@ -90,7 +94,7 @@ impl Arrival {
             client = self.of_token.get_or_init(|| of_token).clone();
         }
         if assigned && !connect.clean_start {
-            self.check_shortage(&connect, &client).await?;
+            is_on_trial = self.check_shortage(&connect, &client).await?;
         }
         if shared.bridges.own(&client) {
             return Err(ReasonCode::ClientIdentifierNotValid.into());
@@ -104,6 +108,7 @@ impl Arrival {
             client,
             arrived,
             assigned,
+            is_on_trial,
             proof: identity.proof,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
@@ -141,20 +146,42 @@ impl Arrival {
         Ok(())
     }
 
-    /// While memory or disk space is short, admits only a client that comes to read its backlog: that frees both.
-    async fn check_shortage(&self, connect: &Connect, client: &ClientId) -> Result<(), Denied> {
+    /// While memory or disk space is short, admits only a client that comes to read a backlog: that frees both. Returns
+    /// whether the client is on trial as a worker.
+    async fn check_shortage(&self, connect: &Connect, client: &ClientId) -> Result<bool, Denied> {
         let shared = &self.worker.shared;
         let denied = if shared.admission.is_short_of_memory() {
             Refusal::Memory.into()
         } else if shared.cluster().is_full() {
             ReasonCode::ServerUnavailable.into()
         } else {
-            return Ok(());
+            return Ok(false);
         };
         // The future of this rare case would make every handshake larger.
         let is_reader =
             !connect.clean_start && Box::pin(shared.cluster().has_backlog(client.as_bytes())).await;
-        if is_reader { Ok(()) } else { Err(denied) }
+        if is_reader {
+            return Ok(false);
+        }
+        let may_be_worker = connect.will.is_none()
+            && !shared.admission.is_short_of_memory()
+            && shared
+                .admission
+                .worker_trials
+                .lock()
+                .handle_connect(client, Instant::now());
+        let has_jobs = || {
+            shared
+                .cluster()
+                .share_queues()
+                .iter()
+                .any(|(_, queue, _)| queue.messages > 0)
+        };
+        if may_be_worker && has_jobs() {
+            Ok(true)
+        } else {
+            Err(denied)
+        }
     }
 
     /// Tells whether the id, user or address of an authenticated client is banned.

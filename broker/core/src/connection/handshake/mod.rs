@@ -12,6 +12,7 @@ pub(super) mod resuming;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -38,6 +39,7 @@ use super::worker::timers::Since;
 use super::{Connection, Rare, Worker, access, read_some};
 use crate::activity::Direction;
 use crate::admission::Refusal;
+use crate::admission::TRIAL_MS;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{
@@ -435,6 +437,10 @@ impl Arrival {
         let mut rare = Rare::new(listener.mountpoint.clone(), rights, Span::current());
         if is_bridge {
             rare.get_or_insert_default().is_bridge = true;
+        }
+        if admitted.is_on_trial {
+            rare.get_or_insert_default().trial_ends_ms =
+                NonZeroU64::new(self.worker.wheel.now_ms() + TRIAL_MS);
         }
         let mut input = Input::default();
         input.push(rest);
