@@ -20,6 +20,7 @@ operate() {
         step "it serves while a zone is without power" under_load loses_a_zone &&
         step "a machine is drained" under_load drains_a_machine &&
         step "a volume is replaced" under_load replaces_a_volume &&
+        step "a damaged pod heals" under_load heals_a_pod &&
         step "it shrinks and grows" under_load shrinks_and_grows &&
         step "a pod is back in seconds behind the DNS cache" under_load rolls_quickly &&
         step "two rollbacks in a row stop one pod at a time" under_load rolls_back_twice &&
@@ -91,6 +92,14 @@ replaces_a_volume() {
     kubectl delete pvc data-flotte-1 --wait=false && kubectl delete pod flotte-1 &&
         eventually 180 status_is "[$id] | length == 1 and .[0] != $former" && eventually 180 is_whole &&
         ! kubectl logs flotte-1 | grep -e 'same node id' -e '^[^{]'
+}
+
+heals_a_pod() {
+    local data segments
+    data="$workdir/volumes/$(kubectl get pvc data-flotte-2 --output 'jsonpath={.spec.volumeName}')"
+    segments=("$data"/journal/*.seg)
+    printf damage | dd of="${segments[0]}" bs=1 seek=120 conv=notrunc && kubectl delete pod flotte-2 &&
+        eventually 180 compgen -G "$data/left-*" && rolled_out && eventually 180 is_whole
 }
 
 shrinks_and_grows() {

@@ -98,6 +98,11 @@ impl Backlogs {
         self.current.read().is_settled(group)
     }
 
+    /// See [`Budget::keep`].
+    pub fn keep(&self, measure: Measure, held: u64) {
+        self.current.write().budget.keep(measure, held);
+    }
+
     /// The limits that are set or that follow from the machine.
     pub fn budget(&self) -> Limits {
         self.current.read().budget.available()
@@ -180,20 +185,19 @@ impl Node {
 
     /// Tells whether this node must not cut a group for a resource. A limit that is set cannot be outvoted.
     pub fn is_outvoted(&self, group: &Group, measure: Measure) -> bool {
-        if self.backlogs.current.read().budget.is_set(measure) {
-            return false;
-        }
-        let (voters, sizes) = (group.status().voters, self.backlogs.sizes.lock());
-        // A full disk leaves payloads in memory.
-        let for_disk = || {
-            sizes
-                .outvoting(self.id, &voters, Measure::Whole)
-                .filter(|_| self.disk.is_full())
+        let voters = group.status().voters;
+        let is_for = |measure: Measure| {
+            let is_set = self.backlogs.current.read().budget.is_set(measure);
+            !is_set
+                && self
+                    .backlogs
+                    .sizes
+                    .lock()
+                    .outvoting(self.id, &voters, measure)
+                    .is_some()
         };
-        sizes
-            .outvoting(self.id, &voters, measure)
-            .or_else(for_disk)
-            .is_some()
+        // A full disk leaves payloads in memory.
+        is_for(measure) || self.disk.is_full() && is_for(Measure::Whole)
     }
 
     /// How many copies a group that this node leads may hold now; 0 for no limit.

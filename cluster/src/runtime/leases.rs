@@ -23,13 +23,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::incarnation::Incarnation;
-use super::members::catching_up::behind;
+use super::members::catching_up::{LAG_REPORTED_AFTER, behind};
 use super::members::draining::{Successors, hand_over};
 use super::node::Node;
 use super::status::outages::Outages;
 
-/// The report of a shorter catch-up would outlast it.
-const LAG_REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// The capacity of the leader's queue. Each node has only a few renewals in flight.
 const QUEUE: usize = 1_024;
 /// Pause after a round that no quorum answered.

@@ -293,6 +293,27 @@ impl Node {
         self.die(FatalError::Refused(why));
     }
 
+    /// Stops a node whose disk is a copy, and marks its data directory.
+    pub fn die_in_quarantine(&self, quarantine: &Quarantine) {
+        if self.fork().is_some() || self.host.fatal.reason().is_some() {
+            return;
+        }
+        self.record(quarantine);
+        let why = format!("{}; {}", quarantine.why, quarantine.cause.advice());
+        // Service managers start a refused node again, and that start can heal it.
+        self.die(if quarantine.cause == Cause::Cloned {
+            FatalError::State(why)
+        } else {
+            FatalError::Refused(why)
+        });
+    }
+
+    pub fn record(&self, quarantine: &Quarantine) {
+        if let Err(error) = quarantine.write(self.store.dir()) {
+            warn!(%error, "cannot record the quarantine on disk");
+        }
+    }
+
     /// Set if this node holds commits that its cluster has lost.
     pub fn fork(&self) -> Option<Quarantine> {
         let why = self.network.isolation()?.to_owned();

@@ -9,6 +9,7 @@ use flotte_cluster_net::Priority;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::leader::{Screening, not_leader};
 use flotte_cluster_steps::proposer::{CALL_TIMEOUT, Refusal, Target};
+use flotte_cluster_store::quarantine::{Cause, Quarantine};
 use flotte_proto::envelope::Body;
 use flotte_proto::{Batch, BatchReply, ProposeRequest, ProposeResponse};
 use futures::FutureExt;
@@ -91,6 +92,13 @@ impl Route for ToLeader {
 
     fn ended(&self, refusal: Option<Refusal>) {
         match refusal {
+            // All versions end this refusal with these words.
+            Some(Refusal::ForEver(why)) if why.ends_with("its disk is an older copy") => {
+                self.node.die_in_quarantine(&Quarantine {
+                    cause: Cause::Outdated,
+                    why,
+                })
+            }
             Some(Refusal::ForEver(why)) => self.node.die_banned(why),
             Some(Refusal::Now(why)) => self.node.die(FatalError::Refused(why)),
             None => {}

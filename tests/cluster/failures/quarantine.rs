@@ -241,7 +241,7 @@ fn a_clone_exits_for_good_and_disturbs_nobody() {
     let mut cluster = healing_cluster();
     let original = &cluster.nodes[2];
     let incarnation = || {
-        admin::json(original.admin(), "/api/v1/status").unwrap()["incarnation"]
+        admin::json(original.admin(), "/api/v1/status").unwrap()["nodes"][2]["incarnation"]
             .as_u64()
             .unwrap()
     };
@@ -274,4 +274,30 @@ fn nodes_from_one_used_image_report_each_other() {
         wait_says(node, "has the id of this node");
         assert_eq!(ctl(node.admin(), &["doctor"]).1, Some(1));
     }
+}
+
+/// The small state goes back like this when its last record is damaged.
+#[test]
+fn a_single_node_with_an_outdated_state_does_not_start_empty() {
+    let address = free_address();
+    let mut node = Launch::new("single")
+        .bind("cluster", address)
+        .env(REJOIN, true)
+        .env("FLOTTE_CLUSTER__BOOTSTRAP_EXPECT", 1)
+        .arg("--join")
+        .arg(address.to_string())
+        .start();
+    node.stop();
+    let (old, state) = (disk::snapshot(&node), node.data_dir().join("state"));
+    node.restart();
+    node.stop();
+    std::fs::remove_dir_all(&state).unwrap();
+    std::fs::rename(old.join("state"), state).unwrap();
+    for code in [1, 73] {
+        node.respawn();
+        assert_exits(&mut node, code, "older copy");
+    }
+    node.set_env("FLOTTE_CLUSTER__ACCEPT_OLD_DISK", true);
+    node.restart();
+    assert!(set_aside(&node).is_empty());
 }

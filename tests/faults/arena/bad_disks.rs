@@ -19,14 +19,15 @@ impl Arena {
     pub fn damage(&mut self, node: u8, seed: u64) {
         let (mut rng, dir) = (StdRng::seed_from_u64(seed), self.node(node).data_dir());
         let kinds = [
-            ("journal", ".seg"),
             ("snapshots", ".snap"),
+            ("journal", ".seg"),
             ("state", "db"),
             ("state", ""),
         ];
         let size = |path: &PathBuf| path.metadata().expect("it exists").len();
+        let mut turns = kinds.iter().cycle().skip(seed as usize % kinds.len());
         let path = loop {
-            let (folder, part) = kinds.choose(&mut rng).expect("there are some");
+            let (folder, part) = turns.next().expect("it is endless");
             let files = disk::named(&dir.join(folder), part);
             if let Some(path) = files
                 .choose(&mut rng)
@@ -86,7 +87,6 @@ impl Arena {
             .data_dir(&copy)
             .run_to_end(ENDED_LIMIT);
         assert!(code == Some(73) && log.contains("is a clone"), "{log}");
-        std::fs::remove_dir_all(copy).expect("a directory");
     }
 
     /// Lets other files take most of a node's volume.

@@ -12,6 +12,8 @@ use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::read_index::read_index;
 use crate::runtime::node::Node;
 
+/// After this time, other nodes learn which replicas are behind. The report of a shorter catch-up would outlast it.
+pub const LAG_REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// The pause before a lagging replica is checked again.
 const AGAIN: Duration = Duration::from_millis(50);
 /// The timeout for one attempt to get the leader's commit index and apply up to it.

@@ -18,6 +18,7 @@ use flotte_proto::{LoadRequest, Measure};
 use futures::future::join_all;
 use tracing::warn;
 
+use super::catching_up::LAG_REPORTED_AFTER;
 use super::unfit_groups::note_outgrown;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{LogKey, Node};
@@ -26,6 +27,8 @@ const MEASURES: [Measure; 2] = [Measure::Resident, Measure::Whole];
 /// How often the other voters are asked for their sizes: from a quarter of a limit on, and otherwise.
 const ASK_OFTEN: Duration = Duration::from_secs(1);
 const ASK_SELDOM: Duration = Duration::from_secs(60);
+/// After this time, the leases name a node that has come Up and still catches up.
+const LAG_KNOWN_AFTER_MS: u64 = LAG_REPORTED_AFTER.as_millis() as u64 + 1_000;
 
 /// Keeps the sizes of the other voters up to date. Runs until the process ends.
 pub async fn ask_sizes(node: Arc<Node>) {
@@ -89,6 +92,7 @@ pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum
         };
         let candidates = outvoted_groups(node, measure).into_iter().filter_map(size);
         for group in to_give_up(candidates.collect(), used, limit) {
+            node.backlogs.keep(measure, used);
             lacks_memory |= measure == Measure::Resident;
             let moved = move_away(node, group).filter(|_| node.lease.held());
             if node
@@ -119,8 +123,9 @@ pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum
         .store(lacks_memory, Ordering::Relaxed);
 }
 
-/// The move that takes this node out of a group. All other voters must be there, and stay.
+/// The move that takes this node out of a group. A majority of the other voters must be there, and have caught up.
 fn move_away(node: &Node, group: GroupId) -> Option<Move> {
+    let (lagging, now_ms) = (node.lagging.lock().clone(), node.meta.time().now_ms());
     let meta = node.meta.read();
     let assigned = meta
         .placement()
@@ -128,13 +133,16 @@ fn move_away(node: &Node, group: GroupId) -> Option<Move> {
         .filter(|one| !one.moving && one.names(node.id))?;
     let others = Vec::from_iter(assigned.members.iter().copied().filter(|id| *id != node.id));
     let stays = |id: &NodeId| {
-        meta.members()
-            .get(id)
-            .is_some_and(|one| one.up && !one.draining && !one.leaving)
+        meta.members().get(id).is_some_and(|one| {
+            one.up && !one.draining && one.since_ms + LAG_KNOWN_AFTER_MS <= now_ms
+        }) && !lagging
+            .iter()
+            .any(|one| (one.node_id, one.group) == (id.0, group.0))
             && node.network.connected(*id)
             && node.backlogs.sizes.lock().0.contains_key(id)
     };
-    let may_move =
-        meta.feature_level() >= FeatureLevel::ZONES && others.len() > 1 && others.iter().all(stays);
+    let may_move = meta.feature_level() >= FeatureLevel::ZONES
+        && others.len() > 1
+        && others.iter().filter(|id| stays(id)).count() * 2 > others.len();
     may_move.then(|| Move::numbered(group, assigned, others))
 }

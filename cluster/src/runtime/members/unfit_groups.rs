@@ -150,9 +150,10 @@ fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
     assigned.incoming().any(|id| id == node.id)
 }
 
-/// Returns `None` while this node is not Up, or no node that has the group answers.
+/// Returns `None` while this node is not Up or has not measured itself, or no node that has the group answers.
 async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
-    node.incarnation()?;
+    node.incarnation()
+        .filter(|_| node.size().memory_bytes > 0)?;
     let mut verdict = Verdict {
         size: expected_size(node, id, assigned).await?,
         cause: cause(node, id, assigned),

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_steps::membership::needed_by;
 use flotte_cluster_store::quarantine::{Cause, Quarantine};
 use flotte_proto::{DiskCopy, Hello, Member, ProbeRequest, ProbeResponse};
 use parking_lot::Mutex;
-use tracing::{error, warn};
+use tracing::error;
 
 use crate::runtime::node::{LogKey, Node};
 
@@ -120,18 +119,8 @@ pub fn handle_answer(node: &Node, answer: &ProbeResponse) {
     });
     if let Some(copy) = answer.disk_copy.as_ref().or(behind.as_ref())
         && *node.incarnations.borrow() == 0
-        && node.fork().is_none()
-        && node.host.fatal.reason().is_none()
     {
-        let quarantine = quarantine_of(copy);
-        record(node, &quarantine);
-        let why = format!("{}; {}", quarantine.why, quarantine.cause.advice());
-        // Service managers start a refused node again, and that start can heal it.
-        node.die(if copy.is_clone {
-            FatalError::State(why)
-        } else {
-            FatalError::Refused(why)
-        });
+        node.die_in_quarantine(&quarantine_of(copy));
     }
 }
 
@@ -152,17 +141,11 @@ pub async fn guard_fork(node: Arc<Node>) {
     node.network.isolated().await;
     if let Some(fork) = node.fork() {
         node.lease.retire();
-        record(&node, &fork);
+        node.record(&fork);
         error!(
             "this node is in quarantine, because {fork}; {}",
             fork.cause.advice()
         );
-    }
-}
-
-fn record(node: &Node, quarantine: &Quarantine) {
-    if let Err(error) = quarantine.write(node.store.dir()) {
-        warn!(%error, "cannot record the quarantine on disk");
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::id::{GroupId, NodeId};
@@ -202,6 +203,10 @@ impl Membership {
 
     /// Saves the order, so that the next start recovers. Returns the name of the subdirectory for the old data.
     pub fn order_recovery(&self, plan: &RecoveryPlan) -> Result<String, RecoveryError> {
+        // The recovery reads the files, and its restart would lose the whole state in memory.
+        if self.node.disk.is_damaged.load(Ordering::Relaxed) {
+            return Err(io::Error::other("a damaged file is not replaced yet").into());
+        }
         let dir = self.node.store.dir();
         Ok(recovery::order(dir, plan.old_data, wall_ms() / 1_000)?)
     }

@@ -119,6 +119,15 @@ impl Budget {
         }
     }
 
+    /// Counts what is held as loaded, because this node must not cut it now. It then stays if the node may cut again.
+    pub fn keep(&mut self, measure: Measure, held: u64) {
+        let loaded = match measure {
+            Measure::Resident => &mut self.loaded.memory_bytes,
+            Measure::Whole => &mut self.loaded.disk_bytes,
+        };
+        *loaded = staying(u64::MAX, held);
+    }
+
     /// Handles a reload. Only a lower limit cuts what was loaded.
     pub fn handle_set(&mut self, set: SetLimits) {
         let is_lower =

@@ -13,7 +13,7 @@ use super::budget::Memory;
 /// The memory of a durable session without messages.
 const SESSION_BYTES: u64 = 1 << 10;
 /// A group of this size always fits. Otherwise a full node could not take part in a new cluster.
-const SMALL_BYTES: u64 = 256 << 10;
+pub(super) const SMALL_BYTES: u64 = 256 << 10;
 
 /// Why a group moves. That decides how much of its capacity a node gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_proto::{Measure, NodeSize};
 
+use super::fitting::SMALL_BYTES;
+
 /// The sizes that the members have last reported. `None` stands for an older version.
 #[derive(Debug, Default)]
 pub struct Sizes(pub BTreeMap<NodeId, Option<NodeSize>>);
@@ -32,7 +34,7 @@ impl Sizes {
 
 /// Chooses the largest `candidates`, until the `held` bytes fit into the limit. Very small ones stay, because they would free nothing.
 pub fn to_give_up(mut candidates: Vec<(GroupId, u64)>, mut held: u64, limit: u64) -> Vec<GroupId> {
-    let least = limit / 16 / candidates.len().max(1) as u64;
+    let least = SMALL_BYTES.max(limit / 16 / candidates.len().max(1) as u64);
     candidates.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));
     let mut chosen = Vec::new();
     for (group, bytes) in candidates {
@@ -76,8 +78,9 @@ mod tests {
 
     #[test]
     fn the_largest_replicas_go_until_the_rest_fits() {
-        let candidates = Vec::from_iter((1..).map(GroupId).zip([30, 1, 50]));
-        let chosen = [100, 140, 900].map(|held| to_give_up(candidates.clone(), held, 100));
+        let candidates = Vec::from_iter((1..).map(GroupId).zip([30 << 20, 1 << 20, 50 << 20]));
+        let chosen =
+            [100, 140, 900].map(|held| to_give_up(candidates.clone(), held << 20, 100 << 20));
         assert_eq!(
             chosen,
             [vec![], vec![GroupId(3)], vec![GroupId(3), GroupId(1)]]
