@@ -170,6 +170,7 @@ pub fn append_out(request: AppendEntriesRequest<Types>) -> proto::AppendRequest 
         previous: request.prev_log_id.as_ref().map(log_id_out),
         entries: entries.collect(),
         commit: request.leader_commit.as_ref().map(log_id_out),
+        entry_crc: None,
     }
 }
 
@@ -367,6 +368,7 @@ mod tests {
             previous: Some(proto::LogId { term: 1, index: 3 }),
             entries: vec![entry(4), entry(6)],
             commit: None,
+            entry_crc: None,
         };
         assert!(append_in(request.clone()).is_err());
         let request = proto::AppendRequest {

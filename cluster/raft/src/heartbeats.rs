@@ -3,6 +3,7 @@
 //! repairs what that stream has lost.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotte_cluster_base::id::NodeId;
@@ -30,6 +31,7 @@ pub struct Heartbeats {
     status: watch::Receiver<GroupStatus>,
     connections: watch::Receiver<u64>,
     last: Arc<Mutex<Option<Sent>>>,
+    is_accepted: Arc<AtomicBool>,
 }
 
 /// What a heartbeat tells a member.
@@ -58,6 +60,7 @@ impl Heartbeats {
             status: peers.status.clone(),
             connections: peers.network.changes(),
             last: Arc::default(),
+            is_accepted: Arc::default(),
         }
     }
 
@@ -84,8 +87,14 @@ impl Heartbeats {
         true
     }
 
+    /// Tells whether the member has accepted any heartbeat of this leader.
+    pub fn is_accepted(&self) -> bool {
+        self.is_accepted.load(Ordering::Relaxed)
+    }
+
     /// The member has accepted the last heartbeat.
     pub fn handle_confirmed(&self) {
+        self.is_accepted.store(true, Ordering::Relaxed);
         if let Some(last) = &mut *self.last.lock() {
             last.is_confirmed = true;
         }

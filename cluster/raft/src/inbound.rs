@@ -29,6 +29,7 @@ use super::log::LogStore;
 use super::rounds::Rounds;
 use super::snapshot::{GroupSnapshots, Staged};
 use super::snapshot_writers::passes_sync;
+use super::term_reuse::{has_other_entry, has_other_leader};
 use super::types::{LogId, Types, Vote};
 
 /// A larger snapshot is rejected before any data is written.
@@ -48,6 +49,7 @@ pub struct Inbound {
     /// The append requests that this replica has accepted.
     pub heard: Rounds,
     journal: Journal,
+    log: LogStore,
     network: Network,
     group: GroupId,
     raft: Raft,
@@ -82,6 +84,7 @@ impl Inbound {
             heard: Rounds::default(),
             seen,
             journal: host.journal.clone(),
+            log: LogStore::new(group, host.journal.clone()),
             network: host.network.clone(),
             group,
             raft,
@@ -127,8 +130,12 @@ impl Inbound {
     }
 
     async fn append(&self, request: proto::AppendRequest) -> Result<Response, String> {
+        let entry_crc = request.entry_crc;
         let request = codec::append_in(request).map_err(text)?;
-        if self.is_fork(&request) {
+        if self.lacks_commit(&request)
+            || has_other_leader(&self.log, request.vote)
+            || has_other_entry(&self.log, &request, entry_crc)
+        {
             return Err(self.refuse_fork(request.vote));
         }
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
@@ -148,7 +155,7 @@ impl Inbound {
     }
 
     /// Tells whether the sender's log lacks an entry that this replica knows as committed.
-    fn is_fork(&self, request: &AppendEntriesRequest<Types>) -> bool {
+    fn lacks_commit(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let history = self.snapshots.history.lock();
         if request.leader_commit.is_some_and(|id| history.excludes(id)) {
             return true;
@@ -159,7 +166,7 @@ impl Inbound {
             .any(|id| history.excludes(id));
         // A deposed leader may still send entries that were never committed. The vote in the library's metrics can be old.
         let is_current = || {
-            let stored = LogStore::new(self.group, self.journal.clone()).stored_vote();
+            let stored = self.log.stored_vote();
             matches!(stored, Ok(Some((ours, _))) if ours.leader_id.term <= request.vote.leader_id.term)
         };
         differs && is_current()
@@ -168,13 +175,14 @@ impl Inbound {
     /// Cuts this node off, so that no group overwrites its data. A replica that works with another leader stays: that leader's
     /// requests make the sender cut itself off. Returns the answer for the sender.
     fn refuse_fork(&self, theirs: Vote) -> String {
+        let follows = matches!(self.log.stored_vote(), Ok(Some((ours, _))) if ours == theirs);
         let (group, metrics) = (self.group, self.raft.metrics());
         let ours = metrics.borrow_watched();
         let leads = ours
             .last_quorum_acked
             .as_ref()
             .is_some_and(|at| openraft::Instant::elapsed(&**at) < WORKS_WITHIN);
-        if ours.vote == theirs || !(leads || self.heard.began_within(WORKS_WITHIN)) {
+        if follows || !(leads || self.heard.began_within(WORKS_WITHIN)) {
             self.network.isolate(format!(
                 "it holds committed entries of group {group} that the leader lacks"
             ));
@@ -219,6 +227,9 @@ impl Inbound {
     /// Stores a chunk of a snapshot. Installs the snapshot after the last chunk.
     async fn chunk(&self, from: NodeId, chunk: proto::SnapshotChunk) -> Result<Response, String> {
         let vote = codec::vote_in(chunk.vote).map_err(text)?;
+        if has_other_leader(&self.log, vote) {
+            return Err(self.refuse_fork(vote));
+        }
         // A repeated chunk waits here for the installation that its first copy began.
         let mut slot = self.transfer.lock().await;
         let ours = self.raft.metrics().borrow_watched().vote;

@@ -29,6 +29,7 @@ mod rounds;
 mod snapshot;
 mod snapshot_writers;
 mod status;
+mod term_reuse;
 mod tick_runtime;
 mod types;
 mod watcher;

@@ -30,8 +30,10 @@ use super::apply::LibrarySnapshot;
 use super::codec::{self, Malformed};
 use super::heartbeats::Heartbeats;
 use super::holds::Holds;
+use super::log::LogStore;
 use super::quorum_loss::QuorumLoss;
 use super::snapshot::{SnapshotFile, sender};
+use super::term_reuse;
 use super::types::{NodeInfo, Types, Vote};
 
 /// Limit for append requests in flight to one member.
@@ -47,6 +49,7 @@ type Queued = Result<BoxFuture<'static, AppendResult>, RPCError<Types>>;
 #[derive(Clone)]
 pub struct Peers {
     pub group: GroupId,
+    pub log: LogStore,
     pub network: Network,
     /// Timeout for an append request. The library's own timeout is a fraction of the heartbeat interval: enough for a round trip,
     /// but not for a slow disk.
@@ -126,9 +129,24 @@ impl Client {
         })
     }
 
+    /// Lets the member find a fork before it trusts a log stream, or deposes this leader by its answer to a heartbeat.
+    fn entry_crc(&self, request: &AppendEntriesRequest<Types>, is_first: bool) -> Option<u32> {
+        let is_due = match &self.kind {
+            Kind::Log => is_first,
+            Kind::Heartbeats(all) => {
+                !all.is_accepted() && self.peers.network.connected(self.target)
+            }
+        };
+        let id = term_reuse::compared_id(request).filter(|_| is_due)?;
+        term_reuse::stored_crc(&self.peers.log, id)
+    }
+
     /// Queues an append request and returns a future for its response.
-    async fn begin_append(self, request: AppendEntriesRequest<Types>) -> Queued {
-        let body = self.envelope(Request::Append(codec::append_out(request)));
+    async fn begin_append(self, request: AppendEntriesRequest<Types>, is_first: bool) -> Queued {
+        let body = self.envelope(Request::Append(proto::AppendRequest {
+            entry_crc: self.entry_crc(&request, is_first),
+            ..codec::append_out(request)
+        }));
         let priority = match self.kind {
             Kind::Heartbeats(_) if self.peers.urgent.load(Ordering::Acquire) == 0 => {
                 Priority::MayWait
@@ -212,7 +230,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> AppendResult {
-        self.clone().begin_append(request).await?.await
+        self.clone().begin_append(request, true).await?.await
     }
 
     fn stream_append<'s, S>(
@@ -226,6 +244,7 @@ impl RaftNetworkV2<Types> for Client {
         let pipeline = Pipeline {
             client: self.clone(),
             input: Some(input),
+            is_first: true,
             queuing: Fuse::terminated(),
             waiting: FuturesOrdered::new(),
         };
@@ -292,6 +311,8 @@ struct Pipeline<S> {
     client: Client,
     /// `None` once the input has ended or a request has failed.
     input: Option<S>,
+    /// No request has been sent yet.
+    is_first: bool,
     /// The request that waits for capacity on the stream. Answers to earlier ones are passed on meanwhile.
     queuing: Fuse<BoxFuture<'static, Queued>>,
     /// At most [`PIPELINE`].
@@ -319,7 +340,10 @@ where
                 Some(answer) = self.waiting.next(), if waits => return Some(self.check(answer)),
                 request = input.next(), if has_capacity && !is_queuing => match request {
                     Some(request) if matches!(&self.client.kind, Kind::Heartbeats(all) if !all.poll_send(&request)) => {}
-                    Some(request) => self.queuing = self.client.clone().begin_append(request).boxed().fuse(),
+                    Some(request) => {
+                        let is_first = std::mem::take(&mut self.is_first);
+                        self.queuing = self.client.clone().begin_append(request, is_first).boxed().fuse();
+                    }
                     None => self.input = None,
                 },
             }

@@ -355,6 +355,9 @@ pub struct AppendRequest {
     pub entries: ::prost::alloc::vec::Vec<LogEntry>,
     #[prost(message, optional, tag = "4")]
     pub commit: ::core::option::Option<LogId>,
+    /// The CRC-32 of the command in `previous`, or else in `commit`; 0 = not a command; absent = unchecked.
+    #[prost(fixed32, optional, tag = "5")]
+    pub entry_crc: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendResponse {

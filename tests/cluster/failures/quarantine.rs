@@ -183,12 +183,27 @@ fn the_snapshot_of_a_running_node_forms_no_majority_with_a_node_that_was_down() 
 
 #[test]
 fn a_node_keeps_the_commits_that_the_others_have_lost() {
+    assert_fork_is_reported(|_| ());
+}
+
+/// The old copy forgets the elections after the restart, so both sides use the same terms.
+#[test]
+fn a_fork_within_one_term_is_reported() {
+    assert_fork_is_reported(|node| {
+        node.kill9();
+        node.restart();
+        wait_node_ready(node);
+    });
+}
+
+fn assert_fork_is_reported(after_the_copy: impl FnOnce(&mut Broker)) {
     let mut cluster = healing_cluster();
     let [a, b, c] = &mut cluster.nodes[..] else {
         unreachable!()
     };
     b.stop();
     let old = disk::snapshot(c);
+    after_the_copy(a);
     store_and_wait_observed(a, 100..200);
     a.kill9();
     c.kill9();

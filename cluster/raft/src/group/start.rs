@@ -52,6 +52,7 @@ impl Inner {
             quorum_loss: quorum_loss.clone(),
             status: status.clone(),
             group: id,
+            log: log.clone(),
             network: host.network.clone(),
             append_timeout: Duration::from_millis(2 * config.election_max_ms),
             urgent: Arc::clone(&urgent),

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 #[cfg(test)]
+mod forks;
+#[cfg(test)]
 mod groups;
 #[cfg(test)]
 mod lazy;

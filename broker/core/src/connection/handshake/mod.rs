@@ -305,11 +305,7 @@ impl Arrival {
             let _ = replaced.close(Wake::TAKEN_OVER, Box::new(|| ()));
             shared.end_session(&replaced);
         }
-        session.set_outlives_connection(admitted.expiry_s > 0);
-        session.set_listener(shared.listeners.position(&self.listener));
-        if opened.overtakes {
-            session.set_overtaking();
-        }
+        self.configure(&session, &admitted, &opened);
         let present = is_here || opened.session_present && is_stored;
         session.stored().into_iter().for_each(Durable::begin);
         let (subject, proof) = (&admitted.subject, admitted.proof);
@@ -331,6 +327,15 @@ impl Arrival {
         }
         connection.resume_replays(replays);
         Some(connection)
+    }
+
+    /// Gives the session the settings of its new connection.
+    fn configure(&self, session: &Session, admitted: &Admitted, opened: &Opened) {
+        session.set_outlives_connection(admitted.expiry_s > 0);
+        session.set_listener(self.worker.shared.listeners.position(&self.listener));
+        if opened.overtakes {
+            session.set_overtaking();
+        }
     }
 
     /// Refuses a client if the incarnation has ended during its handshake, or if it was banned meanwhile. The connection must be
