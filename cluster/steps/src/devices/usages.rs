@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_state::meta::{MetaState, ReplicaSet};
 use flotte_proto::RetainedUsage;
 
 /// What this node knows of each session group.
@@ -115,7 +115,51 @@ impl Usages {
         let Some(set) = meta.placement().get(&group) else {
             return meta.members().keys().filter_map(left).min();
         };
-        let least = set.members.iter().filter_map(left).min()?;
-        Some(least.saturating_sub(meta.retained().memory()))
+        let held = self.0.get(&group).map_or(0, |known| known.latest.memory);
+        least_budget(set, held, |node| {
+            Some(left(node)?.saturating_sub(meta.retained().memory()))
+        })
+    }
+}
+
+/// The target of a move refuses a group that is too large for it. Until then, its budget must not stop the group's messages. It
+/// counts only if no other node has a budget.
+fn least_budget(
+    set: &ReplicaSet,
+    held: u64,
+    budget_of: impl Fn(&NodeId) -> Option<u64>,
+) -> Option<u64> {
+    let budgets = set.members.iter().filter_map(|node| {
+        let budget = budget_of(node)?;
+        let is_unfit = budget < held && set.incoming().any(|id| id == *node);
+        Some((is_unfit, budget))
+    });
+    budgets.min().map(|(_, budget)| budget)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_to_a_node_that_is_too_small_does_not_lower_the_limit() {
+        let (small, large) = (NodeId(32), NodeId(900));
+        for (former, members, held, limit) in [
+            (vec![large], vec![small, large], 40, 900),
+            (vec![large], vec![small, large], 32, 32),
+            (vec![large], vec![small], 40, 32),
+            (vec![], vec![small, large], 40, 32),
+        ] {
+            let set = ReplicaSet {
+                members,
+                former,
+                ..ReplicaSet::default()
+            };
+            assert_eq!(
+                least_budget(&set, held, |node| Some(node.0)),
+                Some(limit),
+                "{set:?}"
+            );
+        }
     }
 }
