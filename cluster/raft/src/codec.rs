@@ -136,6 +136,7 @@ fn payload_out(payload: Payload) -> proto::LogPayload {
     };
     proto::LogPayload {
         payload: Some(kind),
+        commit_lag: 0,
     }
 }
 
@@ -150,8 +151,17 @@ fn payload_in(payload: proto::LogPayload) -> Result<Payload, Malformed> {
 }
 
 /// Encodes a payload as the data of a journal record.
-pub fn encode_payload(payload: Payload) -> Bytes {
-    payload_out(payload).encode_to_vec().into()
+pub fn encode_payload(payload: Payload, commit_lag: u64) -> Bytes {
+    let stored = proto::LogPayload {
+        commit_lag,
+        ..payload_out(payload)
+    };
+    stored.encode_to_vec().into()
+}
+
+/// Reads [`proto::LogPayload::commit_lag`] from a journal record.
+pub fn decode_commit_lag(data: Bytes) -> Option<u64> {
+    Some(proto::LogPayload::decode(data).ok()?.commit_lag).filter(|lag| *lag > 0)
 }
 
 /// Reads a journal record; a normal payload shares its memory.
@@ -322,7 +332,8 @@ mod tests {
             EntryPayload::Membership(membership()),
         ];
         for payload in payloads {
-            let data = encode_payload(payload.clone());
+            let data = encode_payload(payload.clone(), 3);
+            assert_eq!(decode_commit_lag(data.clone()), Some(3));
             assert!(decode_payload(data).unwrap() == payload);
         }
     }

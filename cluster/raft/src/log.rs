@@ -20,6 +20,7 @@ use flotte_cluster_journal::{Durability, Journal, JournalError, Record};
 use futures::{FutureExt, Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 
 use super::codec;
 use super::history::History;
@@ -41,6 +42,8 @@ pub struct LogStore {
     has_lazy: bool,
     /// The lowest index that was appended since the start. Nobody waits for the reply to an earlier entry.
     first_appended: Arc<AtomicU64>,
+    /// Each appended record names the last commit of this history.
+    history: Arc<Mutex<History>>,
 }
 
 impl LogStore {
@@ -51,7 +54,22 @@ impl LogStore {
             membership: 0,
             has_lazy: false,
             first_appended: Arc::new(AtomicU64::new(u64::MAX)),
+            history: Arc::default(),
         }
+    }
+
+    /// Completes the `history` of the snapshot with the committed part of the log. The last record cannot name its own commit, so
+    /// `observed` may be newer.
+    pub(super) fn with_history(
+        mut self,
+        history: Arc<Mutex<History>>,
+        observed: Option<LogPosition>,
+    ) -> Self {
+        self.history = history;
+        for commit in self.recorded_commit().into_iter().chain(observed) {
+            self.extend_history(commit);
+        }
+        self
     }
 
     /// Decides how entries are appended. Before a new membership it syncs the lazy entries: the library starts to replicate
@@ -104,11 +122,25 @@ impl LogStore {
         last.map(|(index, term)| codec::log_id(term, index))
     }
 
-    /// Adds the entries up to `commit` to the history of the snapshot. After a power cut the log may end before `commit`.
-    pub(super) fn extend_history(&self, history: &mut History, commit: LogPosition) {
+    /// The commit that the last record names.
+    fn recorded_commit(&self) -> Option<LogPosition> {
+        let (last, _) = self.journal.last(self.group)?;
+        let record = self
+            .journal
+            .read(self.group, last..last + 1, READ_BYTES)
+            .ok()?
+            .pop()?;
+        let index = last.checked_sub(codec::decode_commit_lag(record.data)?)?;
+        let term = self.journal.term(self.group, index)?;
+        Some(LogPosition { index, term })
+    }
+
+    /// Adds the entries up to `commit` to the history. After a power cut the log may end before `commit`.
+    fn extend_history(&self, commit: LogPosition) {
         let id_at = |index: u64| Some(codec::log_id(self.journal.term(self.group, index)?, index));
         let end = commit.index.min(self.last_id().map_or(0, |id| id.index));
         if id_at(end) == Some(codec::log_id(commit.term, end)) {
+            let mut history = self.history.lock();
             let next = history.last().map_or(0, |id| id.index + 1);
             (next..=end)
                 .map_while(id_at)
@@ -205,11 +237,12 @@ fn entry(record: Record) -> io::Result<Entry> {
     })
 }
 
-fn record(entry: Entry) -> Record {
+fn record(entry: Entry, commit: Option<LogId>) -> Record {
+    let commit_lag = commit.map_or(0, |id| entry.log_id.index.saturating_sub(id.index));
     Record {
         index: entry.log_id.index,
         term: *entry.log_id.leader_id,
-        data: codec::encode_payload(entry.payload),
+        data: codec::encode_payload(entry.payload, commit_lag),
     }
 }
 
@@ -303,7 +336,11 @@ impl RaftLogStorage<Types> for LogStore {
                 .fetch_min(first.log_id.index, Ordering::Relaxed);
         }
         let durability = self.prepare(&entries).await?;
-        let records = entries.into_iter().map(record).collect();
+        let commit = self.history.lock().last();
+        let records = entries
+            .into_iter()
+            .map(|entry| record(entry, commit))
+            .collect();
         let done = Box::new(move |result: Result<(), JournalError>| {
             callback.io_completed(result.map_err(broken));
         });

@@ -393,6 +393,9 @@ pub struct LogEntry {
 /// The content of a journal record. Index and term are stored separately.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogPayload {
+    /// Only in the journal: the index of this entry minus that of the last commit known at the append. 0 = unknown.
+    #[prost(uint64, tag = "4")]
+    pub commit_lag: u64,
     #[prost(oneof = "log_payload::Payload", tags = "1, 2, 3")]
     pub payload: ::core::option::Option<log_payload::Payload>,
 }

@@ -183,7 +183,14 @@ fn the_snapshot_of_a_running_node_forms_no_majority_with_a_node_that_was_down() 
 
 #[test]
 fn a_node_keeps_the_commits_that_the_others_have_lost() {
-    assert_fork_is_reported(|_| ());
+    assert_fork_is_reported(|node| {
+        for first in (100..200).step_by(10) {
+            store(node, first..first + 10);
+        }
+        node.kill9();
+        // A power cut may lose this file.
+        std::fs::remove_file(node.data_dir().join("state/observed")).unwrap();
+    });
 }
 
 /// The old copy forgets the elections after the restart, so both sides use the same terms.
@@ -193,19 +200,19 @@ fn a_fork_within_one_term_is_reported() {
         node.kill9();
         node.restart();
         wait_node_ready(node);
+        store_and_wait_observed(node, 100..200);
+        node.kill9();
     });
 }
 
-fn assert_fork_is_reported(after_the_copy: impl FnOnce(&mut Broker)) {
+fn assert_fork_is_reported(store_and_die: impl FnOnce(&mut Broker)) {
     let mut cluster = healing_cluster();
     let [a, b, c] = &mut cluster.nodes[..] else {
         unreachable!()
     };
     b.stop();
     let old = disk::snapshot(c);
-    after_the_copy(a);
-    store_and_wait_observed(a, 100..200);
-    a.kill9();
+    store_and_die(a);
     c.kill9();
     disk::restore(c, &old);
     b.respawn();

@@ -122,11 +122,8 @@ impl Inner {
 
 /// Also completes the history of the snapshot with the committed part of the log.
 fn open_log(id: GroupId, host: &Host, snapshots: &GroupSnapshots) -> LogStore {
-    let log = LogStore::new(id, host.journal.clone());
-    if let Some(commit) = host.commits.get(&id) {
-        log.extend_history(&mut snapshots.history.lock(), *commit);
-    }
-    log
+    let observed = host.commits.get(&id).copied();
+    LogStore::new(id, host.journal.clone()).with_history(Arc::clone(&snapshots.history), observed)
 }
 
 /// A replica whose log is `behind` must not stand for election.

@@ -198,7 +198,7 @@ pub struct GroupSnapshots {
     /// When a snapshot last did not fit on the disk.
     refused: Mutex<Option<Instant>>,
     /// Each new header gets it.
-    pub history: Mutex<History>,
+    pub history: Arc<Mutex<History>>,
 }
 
 /// The sizes of a snapshot. A write changes both at once, or an estimate would count the growth of the state twice.
@@ -219,7 +219,7 @@ impl GroupSnapshots {
             begun: Mutex::default(),
             former: Mutex::default(),
             refused: Mutex::default(),
-            history: Mutex::default(),
+            history: Arc::default(),
         }
     }
 

@@ -1,5 +1,7 @@
 //! An old disk has forgotten its votes, so both sides of a fork can use the same term.
 
+use std::sync::Arc;
+
 use flotte_cluster_base::id::NodeId;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
@@ -7,6 +9,7 @@ use flotte_proto::raft_response::Response;
 
 use super::nodes::{Cluster, GROUP, LIMIT, Node, quick, steady};
 use crate::codec;
+use crate::log::LogStore;
 use crate::types::Vote;
 
 /// Node 1 gives `ours` to node 2, and loses its disk. It commits `theirs` in the same term, and then meets node 2 again.
@@ -120,6 +123,22 @@ async fn a_heartbeat_of_an_older_term_reveals_another_commit() {
             ..Default::default()
         });
         assert_eq!(is_refused(node, heartbeat).await, is_fork);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_names_all_commits_but_the_last_and_an_observation_adds_that() {
+    let cluster = Cluster::start(1, quick()).await;
+    cluster.found(&[1]).await;
+    cluster.propose("a").await;
+    cluster.propose("b").await;
+    let node = cluster.leader().await;
+    let last = node.group.last_commit().unwrap();
+    for (observed, known) in [(None, last.index - 1), (Some(last), last.index)] {
+        let history = Arc::default();
+        LogStore::new(GROUP, node.journal.clone()).with_history(Arc::clone(&history), observed);
+        assert_eq!(history.lock().last().unwrap().index, known);
     }
     cluster.stop().await;
 }
