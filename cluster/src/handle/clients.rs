@@ -14,7 +14,7 @@ use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge, PurgeReply,
-    StoreTopicId, TopicSummary,
+    StorageLimit, StoreTopicId, TopicSummary,
 };
 use futures::future::BoxFuture;
 use prost::Message;
@@ -42,6 +42,8 @@ pub struct Opened {
     pub durable: Option<DurableSession>,
     /// Publishes of the client's previous connections may still be in flight: see [`flotte_proto::Origin`].
     pub overtakes: bool,
+    /// The session is new, although the disks of its group are full.
+    pub is_on_trial: bool,
     /// What earlier connections of the client gave to [`Cluster::order_topic`].
     pub ordered_topics: Vec<u32>,
     pub older_ordered_topics: Option<TopicSummary>,
@@ -59,12 +61,14 @@ struct Reserved {
 
 impl Cluster {
     /// Commits a CONNECT and waits up to 500 ms for the client's previous connection to close. Once `wanted` returns false, no
-    /// new proposal displaces a connection on another node. An earlier proposal may still be committed.
+    /// new proposal displaces a connection on another node. An earlier proposal may still be committed. `gets_trial` decides
+    /// whether a client that a full group has refused may begin a session anyway.
     pub async fn open(
         &self,
         mut open: Open,
         survey: Survey,
         wanted: impl Fn() -> bool,
+        gets_trial: impl Fn() -> bool,
     ) -> Result<Opened, Refused> {
         let incarnation = self.incarnation()?;
         let group = incarnation.group_of(&open.client);
@@ -76,21 +80,24 @@ impl Cluster {
             OpenAttempt::new(group, open, survey.arrived, self.feature_level(), &wanted);
         // The client may be back before its previous connection here has ended. What it has acknowledged there is not sent again.
         incarnation.acks.flush(group);
+        let mut is_on_trial = false;
         let (index, reply, kicked) = loop {
             let (index, reply) = self.propose_open(&incarnation, group, &mut attempt).await?;
             match attempt.handle_reply(&reply, &wanted, Instant::now()) {
                 Order::Propose => {}
+                Order::Refuse(Refused::Full(StorageLimit::Disk))
+                    if !is_on_trial && gets_trial() =>
+                {
+                    (attempt.open.returning_only, is_on_trial) = (false, true);
+                }
                 Order::Refuse(why) => return Err(why),
                 Order::Accept {
                     connection,
                     session,
                 } => {
                     drop(session.map(|kick| incarnation.kicks.kick(kick)));
-                    break (
-                        index,
-                        reply,
-                        connection.map(|kick| incarnation.kicks.kick(kick)),
-                    );
+                    let kicked = connection.map(|kick| incarnation.kicks.kick(kick));
+                    break (index, reply, kicked);
                 }
             }
         };
@@ -102,21 +109,20 @@ impl Cluster {
         let is_handed_over = self
             .await_previous(&incarnation, &open.client, kicked.clone(), &reply)
             .await;
-        let durable = match reply.durable {
-            true => {
-                let durable =
-                    DurableSession::open(&self.node, &incarnation, &open, index, reply.epoch).await;
-                // Close on failure. Otherwise the rejected client would count as connected, and its session would never expire.
-                Some(durable.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?)
-            }
-            false => None,
-        };
+        let mut durable = None;
+        if reply.durable {
+            let opened =
+                DurableSession::open(&self.node, &incarnation, &open, index, reply.epoch).await;
+            // Close on failure. Otherwise the rejected client would count as connected, and its session would never expire.
+            durable = Some(opened.inspect_err(|_| drop(self.close(unopened(&open, &reply))))?);
+        }
         let outbox = reply.outbox.map(|outbox| {
             let (local, incarnation) = (Arc::clone(&self.node.local), Arc::clone(&incarnation));
             publish_returned(local, incarnation, open.client, reply.epoch, outbox, kicked)
         });
         Ok(Opened {
             outbox,
+            is_on_trial,
             epoch: reply.epoch,
             session_present: reply.session_present,
             incarnation: incarnation.me.incarnation,

@@ -473,6 +473,25 @@ impl Cluster {
         all
     }
 
+    /// Tells whether a shared queue may hold messages. One with a lane that has no local replica may.
+    pub fn may_have_jobs(&self) -> bool {
+        let mut groups = Vec::new();
+        self.node
+            .meta
+            .read()
+            .routes()
+            .for_each_durable_share(|_, _, lanes| {
+                groups.extend(lanes.others().chain([lanes.home]))
+            });
+        groups
+            .into_iter()
+            .any(|group| self.node.machine_of(group).is_none())
+            || self
+                .share_queues()
+                .iter()
+                .any(|(_, queue, _)| queue.messages > 0)
+    }
+
     /// Waits for shared subscriptions whose replicated queue was created or ended. Supports only one caller.
     pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
         self.node.meta.changed_shares().await

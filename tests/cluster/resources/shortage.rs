@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
-use flotte_tests::cluster::{Cluster, steady, wait_node_ready};
+use flotte_tests::cluster::{Cluster, launches, steady, wait_node_ready};
 use flotte_tests::packets::Connect;
 use flotte_tests::{
     Broker, Client, Launch, Version, Volume, admin, block_on, connect, fresh, publish, skip, until,
@@ -199,6 +199,36 @@ fn new_workers_get_into_a_node_whose_disk_is_full_and_other_clients_do_not_stay(
         for worker in &mut workers {
             worker.fence().await;
         }
+    });
+}
+
+#[test]
+fn a_new_worker_gets_into_a_group_whose_other_disk_is_full() {
+    let Some(volume) = Volume::mount(200) else {
+        skip!("nothing may be mounted here");
+    };
+    let mut all = launches(2).into_iter().map(steady);
+    let full = all.next().map(|launch| launch.data_dir(&volume.data()));
+    let mut cluster = Cluster {
+        nodes: all.chain(full).map(Launch::spawn).collect(),
+    };
+    cluster.wait_ready();
+    let node = &cluster.nodes[0];
+    block_on(async {
+        abandon(node.mqtt(), "former", "$share/jobs/a").await;
+        abandon(node.mqtt(), "device", "b").await;
+        publish_numbers(&mut publisher(node.mqtt()).await, "a", 0..3).await;
+        volume.fill();
+        until(PATIENCE, "a refusal", async || {
+            let mut client = publisher(node.mqtt()).await;
+            client.send(publish("b").qos1(1)).await;
+            (client.recv_kind(4).await.reason() != 0).then_some(())
+        })
+        .await;
+        let mut worker =
+            Client::connect(node.mqtt(), Version::V311, durable(Version::V311, "new")).await;
+        worker.subscribe("$share/jobs/a", 1).await;
+        assert_eq!(numbers(&take(&mut worker, 3).await), [0, 1, 2]);
     });
 }
 

@@ -23,7 +23,8 @@ use crate::state::Shared;
 // Why a publish is refused.
 pub(super) const DOLLAR_TOPIC: &str = "`mqtt.dollar_topics` does not let clients publish there";
 pub(super) const NOT_TEXT: &str = "the payload is declared as UTF-8, but it is not";
-pub(super) const DISK_FULL: &str = "the disk is full, and a durable session would get it";
+pub(super) const DISK_FULL: &str =
+    "the disk or the memory of a replica is full, and a durable session would get it";
 pub(super) const NOT_RETAINED: &str = "`retained.max_messages`, `retained.max_bytes` or `retained.max_payload` is reached, or the memory or the disk is full";
 
 impl Arrival {

@@ -130,7 +130,8 @@ impl Connection {
     fn end_trial(&mut self) -> Result<(), End> {
         self.rare.get_or_insert_default().trial_ends_ms = None;
         let (shared, shares) = (&self.worker.shared, self.session.shares());
-        if !shared.cluster().is_full()
+        let group = shared.cluster().group_of(self.session.client.as_bytes());
+        if !group.is_some_and(|group| shared.cluster().is_full_for(group))
             || shares
                 .iter()
                 .any(|share| shared.cluster().queue_route(share).is_some())

@@ -16,6 +16,7 @@ use super::arrival::Arrival;
 use crate::admission::Refusal;
 use crate::connection::{access, will};
 use crate::notices::Cause;
+use crate::state::Shared;
 
 /// A CONNECT that passed all checks, with the values that the broker chose for the connection.
 pub(in crate::connection) struct Admitted {
@@ -163,21 +164,7 @@ impl Arrival {
         if is_reader {
             return Ok(false);
         }
-        let may_be_worker = connect.will.is_none()
-            && !shared.admission.is_short_of_memory()
-            && shared
-                .admission
-                .worker_trials
-                .lock()
-                .handle_connect(client, Instant::now());
-        let has_jobs = || {
-            shared
-                .cluster()
-                .share_queues()
-                .iter()
-                .any(|(_, queue, _)| queue.messages > 0)
-        };
-        if may_be_worker && has_jobs() {
+        if connect.will.is_none() && gets_trial(shared, client) {
             Ok(true)
         } else {
             Err(denied)
@@ -281,4 +268,15 @@ impl Arrival {
         let checked = |asked| will::checked(&self.worker.shared, &self.listener.config, asked);
         connect.will.as_ref().map(checked).transpose()
     }
+}
+
+/// Tells whether a client without a will may come in as a worker, although a disk is full.
+pub(super) fn gets_trial(shared: &Shared, client: &ClientId) -> bool {
+    let admission = &shared.admission;
+    let has_turn = !admission.is_short_of_memory()
+        && admission
+            .worker_trials
+            .lock()
+            .handle_connect(client, Instant::now());
+    has_turn && shared.cluster().may_have_jobs()
 }

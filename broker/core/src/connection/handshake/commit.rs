@@ -15,7 +15,7 @@ use metrics::counter;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::admit::Admitted;
+use super::admit::{Admitted, gets_trial};
 use super::arrival::Arrival;
 use crate::admission::Refusal;
 use crate::connection::{gateway, read_some};
@@ -138,7 +138,9 @@ impl Arrival {
             let is_wanted = || {
                 presence.get() == ClientState::Here && shared.registry.is_latest(&client, number)
             };
-            shared.cluster().open(open, survey, is_wanted).await
+            let has_will = open.will.is_some();
+            let trial = || !has_will && is_wanted() && gets_trial(&shared, &client);
+            shared.cluster().open(open, survey, &is_wanted, trial).await
         })
     }
 

@@ -144,7 +144,7 @@ impl Arrival {
         }
         // The later steps are boxed, so that a connection that sends no CONNECT stays small.
         let admitted = Box::pin(self.admit_present(connect, &mut buffer, &mut pending));
-        let admitted = match admitted.await? {
+        let mut admitted = match admitted.await? {
             Ok(admitted) => admitted,
             Err(Denied::Because(reason)) => {
                 self.refuse(version, reason);
@@ -158,6 +158,7 @@ impl Arrival {
         Span::current().record("client", admitted.client.as_str());
         let opened = Box::pin(self.commit(&admitted, &mut buffer, &mut pending)).await?;
         self.worker.pace.step().await;
+        admitted.is_on_trial |= opened.is_on_trial;
         Box::pin(self.open(admitted, opened, decoder, buffer)).await
     }
 
