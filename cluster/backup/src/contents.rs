@@ -85,8 +85,18 @@ impl Verifier {
 
     /// Takes the next bytes of the file. After an error the verifier must not be used.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        self.push_with(bytes, |_| ())
+    }
+
+    /// Like [`Self::push`], and shows each record to `inspect`.
+    pub fn push_with(
+        &mut self,
+        bytes: &[u8],
+        mut inspect: impl FnMut(&Record),
+    ) -> Result<(), FileError> {
         self.decoder.push(bytes);
         while let Some(record) = self.decoder.poll()? {
+            inspect(&record);
             self.count(record);
         }
         Ok(())

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::Cluster;
 use crate::config::StorageLimits;
-use crate::runtime::{Incarnation, Restorer, of_cluster, write_backup};
+use crate::runtime::{Incarnation, RestoreNeeds, Restorer, of_cluster, write_backup};
 
 impl Cluster {
     /// Copies the retained messages and durable sessions, and returns the pieces of the backup file. An error is the last item.
@@ -44,6 +44,17 @@ impl Cluster {
     pub fn verifier(&self) -> Verifier {
         let groups = self.node.meta.read().settings().session_groups;
         Verifier::for_groups(groups, self.possible_lanes())
+    }
+
+    /// Returns what counts the memory that the sessions and queues of a backup would take in this cluster.
+    pub fn restore_needs(&self) -> RestoreNeeds {
+        let meta = self.node.meta.read();
+        RestoreNeeds::new(meta.settings().session_groups.max(1), meta.feature_level())
+    }
+
+    /// A member that a restore needs, and that is too small for its sessions and queues: its name, its memory and its need, in bytes.
+    pub fn lacking_memory(&self, needs: RestoreNeeds) -> BoxFuture<'_, Option<(String, u64, u64)>> {
+        Box::pin(async move { needs.lacking_memory(&self.node).await })
     }
 
     /// The member that lacks the most memory for its retained messages of a backup: its name, its budget and its need, in bytes.

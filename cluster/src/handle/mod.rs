@@ -82,7 +82,7 @@ use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
     Absence, Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions,
     Membership, NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan,
-    ReshapeError, Restorer, Shape, StartError, State, Status, groups_named, heal,
+    ReshapeError, RestoreNeeds, Restorer, Shape, StartError, State, Status, groups_named, heal,
 };
 use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
 
@@ -115,6 +115,11 @@ impl Cluster {
     /// The serve lease: checked after each read and before each acknowledgement.
     pub fn lease(&self) -> &Arc<Lease> {
         &self.node.lease
+    }
+
+    /// Starts to verify this node's files, and waits at most `patience` for the end. Tells whether this process has found any damage.
+    pub fn scrub(&self, patience: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(crate::runtime::request_scrub(&self.node, patience))
     }
 
     /// Tells whether this node's disk is full. The node then rejects requests that need disk space.

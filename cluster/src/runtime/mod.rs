@@ -29,6 +29,7 @@ mod status;
 mod tests;
 mod time_sync;
 
+pub use backup::needs::RestoreNeeds;
 pub use backup::restorer::Restorer;
 pub use backup::writer::write_backup;
 pub use clients::outbox::publish_returned;
@@ -55,6 +56,7 @@ pub use members::switch_cluster::{JoinError, JoinPlan};
 pub use node::Node;
 pub use quarantine::healing::heal;
 pub use recovery::plan::{GroupPlan, Obstacle, Others, RecoveryError, RecoveryPlan};
+pub use scrub::request_scrub;
 pub use start::{StartError, start};
 pub use status::absence::Absence;
 pub use status::model::{GroupStatus, NodeStatus, State, Status};

@@ -28,6 +28,7 @@ use super::incarnation::Incarnation;
 use super::members::unfit_groups::Verdicts;
 use super::quarantine::probes::Reports;
 use super::remote_replicas::RemoteReads;
+use super::scrub::Scrubs;
 use crate::config::Config;
 use crate::disk_space::Usage;
 use crate::leader::Leader;
@@ -103,6 +104,7 @@ pub struct Disk {
     pub is_full: AtomicBool,
     /// A damaged file is not replaced yet.
     pub is_damaged: AtomicBool,
+    pub scrubs: Scrubs,
     /// This node is sending its clients to other nodes that have disk space.
     pub sheds: AtomicBool,
     pub usage: Mutex<Usage>,

@@ -3,17 +3,42 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use flotte_cluster_base::scrub::report;
 use flotte_cluster_base::task::in_background;
 use metrics::gauge;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::node::Node;
 
 /// Larger files are read less often, so that the average rate stays the same.
 const BYTES_PER_INTERVAL: u64 = 32 << 20;
+/// However often scrubs are requested, a pause is this many times as long as the scrub before it.
+const PAUSE_FACTOR: u32 = 10;
+
+/// Lets an operator start a scrub.
+#[derive(Debug, Default)]
+pub struct Scrubs {
+    requested: Notify,
+    ended: Notify,
+    /// This process has found a damaged file.
+    has_found: AtomicBool,
+}
+
+/// See [`Cluster::scrub`](crate::Cluster::scrub).
+pub async fn request_scrub(node: &Node, patience: Duration) -> bool {
+    let scrubs = &node.disk.scrubs;
+    if node.config.compare_every.is_some() {
+        let ended = scrubs.ended.notified();
+        scrubs.requested.notify_one();
+        let _ = timeout(patience, ended).await;
+    }
+    scrubs.has_found.load(Ordering::Relaxed)
+}
 
 /// Runs until the process ends.
 pub async fn run_scrubs(node: Arc<Node>) {
@@ -21,29 +46,38 @@ pub async fn run_scrubs(node: Arc<Node>) {
         return;
     };
     let mut bytes: u64 = 0;
+    let (scrubs, mut took) = (&node.disk.scrubs, Duration::ZERO);
     loop {
         let intervals = u32::try_from(bytes.div_ceil(BYTES_PER_INTERVAL)).unwrap_or(u32::MAX);
-        tokio::time::sleep(interval.saturating_mul(intervals.max(1))).await;
-        let journal = node.host.journal.clone();
-        bytes = scrub(move || journal.scrub()).await;
+        let requested = async {
+            sleep(took * PAUSE_FACTOR).await;
+            scrubs.requested.notified().await;
+        };
+        let _ = timeout(interval.saturating_mul(intervals.max(1)), requested).await;
+        let (journal, began) = (node.host.journal.clone(), Instant::now());
+        bytes = scrub(scrubs, move || journal.scrub()).await;
         let ids = Vec::from_iter(node.all_groups().iter().map(|group| group.id()));
         for scrubber in ids
             .into_iter()
             .filter_map(|id| Some(node.group(id)?.scrubber()))
         {
-            bytes += scrub(scrubber).await;
+            bytes += scrub(scrubs, scrubber).await;
         }
+        took = began.elapsed();
+        scrubs.ended.notify_waiters();
     }
 }
 
 /// Returns the bytes that were read.
 async fn scrub<E: Display + Send + 'static>(
+    scrubs: &Scrubs,
     read: impl FnOnce() -> Result<u64, E> + Send + 'static,
 ) -> u64 {
     // If no thread can be started, the next round tries again.
     let read = in_background("scrub", move || Ok(read()))
         .await
         .unwrap_or(Ok(0));
+    scrubs.has_found.fetch_or(read.is_err(), Ordering::Relaxed);
     read.inspect_err(|error| report(error)).unwrap_or(0)
 }
 
@@ -74,6 +108,10 @@ impl Repairs {
             info!("all damaged files are replaced");
         }
         self.is_damaged = is_damaged;
+        node.disk
+            .scrubs
+            .has_found
+            .fetch_or(is_damaged, Ordering::Relaxed);
         node.disk.is_damaged.store(is_damaged, Ordering::Relaxed);
         gauge!("flotte_disk_damaged").set(f64::from(u8::from(is_damaged)));
     }

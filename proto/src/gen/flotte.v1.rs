@@ -4795,6 +4795,9 @@ pub struct ProbeRequest {
     /// Why the caller's data directory is in quarantine; empty = it is not.
     #[prost(string, tag = "5")]
     pub quarantine: ::prost::alloc::string::String,
+    /// The memory for retained messages of a caller that wants to join; 0 = unchecked.
+    #[prost(uint64, tag = "6")]
+    pub retained_budget: u64,
 }
 /// Nested message and enum types in `ProbeRequest`.
 pub mod probe_request {

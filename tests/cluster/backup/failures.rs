@@ -115,6 +115,30 @@ fn lower_limits_are_named_and_drop_nothing() {
     });
 }
 
+/// Each group stores its own copy of a message, so the need is eight times the size of the file.
+#[test]
+fn queues_that_would_exhaust_the_memory_are_refused() {
+    let source = shaped(1, 1, 1, |launch| launch);
+    let source = &source.nodes[0];
+    block_on(async {
+        for number in 0..40 {
+            leave_session(source, &format!("d{number}"), "#", 1).await;
+        }
+        publish_numbers(&mut guest(source).await, &"t".repeat(60_000), 0..330).await;
+    });
+    let file = backup(source);
+    let small = shaped(1, 8, 1, |launch| {
+        launch.env("FLOTTE_LIMITS__MEMORY_HIGH_WATER", "128 MiB")
+    });
+    let words = ["134217728 bytes of memory", "sessions and queues need"];
+    is_refused(
+        &small.nodes[0],
+        &["restore", file.to_str().expect("text")],
+        &words,
+    );
+    assert_eq!(held(&small.nodes[0]), Some((0, 0)));
+}
+
 const SESSIONS: usize = 12;
 const LARGE: usize = 5 * MIB;
 

@@ -13,7 +13,7 @@ use flotte_tests::{
     Broker, Client, Cluster, Launch, Version, admin, block_on, connect, props, publish,
 };
 
-use crate::common::reconnect;
+use crate::common::{ctl, reconnect};
 
 const SCRUB_EVERY: &str = "FLOTTE_CLUSTER__COMPARE_EVERY_S";
 const TEXT: &str = "pay 1000";
@@ -129,6 +129,17 @@ fn a_leader_replaces_the_damaged_snapshot_that_a_new_node_needs() {
     assert_eq!(damaged_files(&first), Some(1.0));
     find(&second, "snapshots");
     block_on(async { reader(&second).await.take(payload()).await });
+}
+
+#[test]
+fn the_doctor_finds_damage_before_the_next_regular_scrub() {
+    let node = Launch::new("examined").start();
+    block_on(store_message(&node));
+    let is_reported = || ctl(node.admin(), &["doctor"]).0.contains("damaged_files");
+    assert!(!is_reported());
+    flip(find(&node, "journal"));
+    until_blocking(START_LIMIT, "the finding", || is_reported().then_some(()));
+    wait_repairs(&node, 1);
 }
 
 #[test]

@@ -1,28 +1,41 @@
 //! One node has much less disk space or memory than the others. That costs no message (P11).
 
+use std::ops::Range;
+
 use flotte_tests::cluster::{Cluster, launches, steady};
 use flotte_tests::{Broker, Launch, Volume, admin, block_on, publish, skip, until};
 
 use super::backlogs::{PATIENCE, abandon, drain, publisher};
 use super::shortage::{long_topic, wait_too_small};
-use crate::common::publish_numbers;
+use crate::common::{ctl, publish_numbers};
 
 /// The first node is the small one.
 fn start(make_small: impl FnOnce(Launch) -> Launch) -> Cluster {
-    let mut all = launches(3)
-        .into_iter()
-        .map(|launch| steady(launch).env("FLOTTE_CLUSTER__SESSION_GROUPS", 1));
+    let mut all = launches(3).into_iter().map(|launch| {
+        steady(launch)
+            .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
+            .device_topics("d/{client}/#")
+    });
     let small = all.next().map(make_small);
     let mut cluster = Cluster {
         nodes: small.into_iter().chain(all).map(Launch::spawn).collect(),
     };
     cluster.wait_ready();
-    block_on(abandon(cluster.mqtt(0), "away", "#"));
+    block_on(abandon(cluster.mqtt(0), "away", "+"));
     cluster
 }
 
 fn with_little_memory(launch: Launch) -> Launch {
     launch.env("FLOTTE_LIMITS__MEMORY_HIGH_WATER", "128 MiB")
+}
+
+/// The budget of a node with little memory holds 145 of these.
+async fn retain(node: &Broker, root: &str, devices: Range<u32>) {
+    let mut client = publisher(node.mqtt()).await;
+    for device in devices {
+        let message = publish(format!("{root}/{device}/state")).qos1(1).retain();
+        client.publish(message.payload(vec![b'x'; 200 << 10])).await;
+    }
 }
 
 async fn wait_replicas(node: &Broker, count: usize) {
@@ -94,24 +107,54 @@ fn device_topics_that_do_not_fit_stay_away_from_a_small_node() {
     };
     let first = launch("first").start();
     block_on(async {
-        let mut client = publisher(first.mqtt()).await;
-        for device in 0..170 {
-            client
-                .publish(
-                    publish(format!("d/{device}/state"))
-                        .qos1(1)
-                        .retain()
-                        .payload(vec![b'x'; 200 << 10]),
-                )
-                .await;
-        }
+        retain(&first, "d", 0..170).await;
         let small = with_little_memory(launch("small"))
             .arg("--join")
             .arg(first.cluster().to_string())
             .start();
         wait_too_small(&first, &small).await;
-        client
-            .publish(publish("d/new/state").qos1(1).retain().payload("x"))
-            .await;
+        retain(&first, "d", 170..171).await;
     });
+}
+
+#[test]
+fn a_node_that_is_too_small_for_the_other_retained_messages_cannot_join() {
+    let first = Launch::new("first").start();
+    block_on(retain(&first, "all", 0..170));
+    let small = with_little_memory(Launch::new("small"))
+        .arg("--join")
+        .arg(first.cluster().to_string())
+        .spawn();
+    small.wait_logged("give it more memory");
+    let alone = with_little_memory(Launch::new("alone")).start();
+    let (said, code) = ctl(alone.admin(), &["join", &first.cluster().to_string()]);
+    assert!(
+        code == Some(1) && said.contains("give it more memory"),
+        "{said}"
+    );
+    block_on(retain(&first, "all", 170..171));
+}
+
+#[test]
+fn a_small_node_gives_up_device_topics_and_none_is_refused() {
+    let cluster = start(with_little_memory);
+    block_on(async {
+        retain(&cluster.nodes[1], "d", 0..160).await;
+        wait_replicas(&cluster.nodes[1], 2).await;
+    });
+}
+
+#[test]
+fn a_small_node_does_not_load_a_group_that_has_outgrown_it_while_it_was_away() {
+    let mut cluster = start(with_little_memory);
+    cluster.nodes[0].stop();
+    block_on(retain(&cluster.nodes[1], "d", 0..160));
+    cluster.nodes[0].restart();
+    block_on(wait_replicas(&cluster.nodes[1], 2));
+    cluster.nodes[0].wait_logged("has outgrown the memory");
+    assert!(
+        !cluster.nodes[0]
+            .whole_log()
+            .contains("stopping the local replica")
+    );
 }

@@ -179,6 +179,14 @@ pub(crate) fn revocation_list(listener: &str, end_ms: u64, now_ms: u64) -> Optio
     })
 }
 
+pub(crate) fn damaged_files() -> Judgement {
+    Judgement::warn(
+        "damaged_files",
+        "the node has found a damaged file since its start",
+        "check the disk, and restart the node only while `flotte_disk_damaged` is 0",
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use flotte_api::nodes::Verdict::{Fail, Ok, Warn};

@@ -28,7 +28,7 @@ impl RestoredLanes {
     }
 
     /// Returns the lanes of a share, if this is its first record.
-    fn learn(&mut self, share: &BackupShare) -> Option<Lanes> {
+    pub fn learn(&mut self, share: &BackupShare) -> Option<Lanes> {
         if self.known.contains_key(&share.share) {
             return None;
         }

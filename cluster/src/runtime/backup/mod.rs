@@ -3,6 +3,7 @@
 mod bans;
 mod lanes;
 mod large;
+pub mod needs;
 pub mod replica;
 pub mod restorer;
 mod steps;

@@ -20,7 +20,8 @@ use flotte_proto::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::probes::{Membership, PROBE_EVERY, PROBE_TIMEOUT, other};
+use super::join_requests::check_memory;
+use super::probes::{Membership, PROBE_EVERY, PROBE_TIMEOUT, admitted_incarnation, other};
 use super::replicas::log_ends;
 use crate::proposer::Route;
 use crate::runtime::node::LogKey;
@@ -78,9 +79,11 @@ impl Membership {
             let Some(hello) = other(&response.hello, self.node.id) else {
                 continue;
             };
-            self.node
-                .network
-                .set_peer(NodeId(hello.node_id), address, hello.incarnation);
+            self.node.network.set_peer(
+                NodeId(hello.node_id),
+                address,
+                admitted_incarnation(hello, response),
+            );
             bootstrap.handle_probed(Probed {
                 node: NodeId(hello.node_id),
                 cluster_id: hello.cluster_id,
@@ -184,10 +187,10 @@ impl Membership {
             attempt: request.attempt,
         };
         let refused = match request.ask() {
-            Ask::Nothing => None,
+            Ask::Nothing => check_memory(request.retained_budget, &self.node.meta.read()).err(),
             // A member has no grant to release.
             Ask::Release if self.node.identity.cluster_id() != 0 => None,
-            Ask::Join => self.admit(hello).await.err(),
+            Ask::Join => self.admit(hello, request.retained_budget).await.err(),
             ask => {
                 let expect = request.bootstrap_expect;
                 self.change_grants(|bootstrap| bootstrap.handle_request(ask, grant, expect))

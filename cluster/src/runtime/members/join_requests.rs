@@ -6,10 +6,12 @@ use std::time::Instant;
 
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_net::{MEMBERS_MAX, check};
+use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_steps::clients::outgrown::is_larger;
 use flotte_proto::{Hello, Join, Member, ProbeResponse, RefusedReply, meta_command, probe_request};
 use tracing::{info, warn};
 
-use super::probes::{Membership, PROBE_EVERY, other};
+use super::probes::{Membership, PROBE_EVERY, admitted_incarnation, other};
 
 const NAME_BYTES_MAX: usize = 64;
 /// The maximum length of host:port. A host name has at most 253 characters.
@@ -33,9 +35,11 @@ impl Membership {
             for (address, response) in self.probe_all(probe_request::Ask::Join).await {
                 self.node.take_addresses(response.members.iter());
                 if let Some(hello) = other(&response.hello, self.node.id) {
-                    self.node
-                        .network
-                        .set_peer(NodeId(hello.node_id), &address, hello.incarnation);
+                    self.node.network.set_peer(
+                        NodeId(hello.node_id),
+                        &address,
+                        admitted_incarnation(hello, &response),
+                    );
                 }
                 if self.bans(&response) {
                     return self.node.die_banned(BANNED);
@@ -129,7 +133,7 @@ impl Membership {
     }
 
     /// Handles the join request of another node.
-    pub(crate) async fn admit(&self, hello: &Hello) -> Result<(), String> {
+    pub(crate) async fn admit(&self, hello: &Hello, retained_budget: u64) -> Result<(), String> {
         let id = NodeId(hello.node_id);
         if self.node.meta.read().members().contains_key(&id) {
             return Ok(());
@@ -138,6 +142,7 @@ impl Membership {
             return Err("this node does not lead".into());
         }
         check_newcomer(hello, self.node.meta.read().members().values())?;
+        check_memory(retained_budget, &self.node.meta.read())?;
         let join = Join {
             node_id: id.0,
             name: hello.name.clone(),
@@ -190,6 +195,20 @@ fn check_newcomer<'a>(
     if hello.advertise.is_empty() || hello.advertise.len() > ADDRESS_BYTES_MAX {
         return Err(format!(
             "a node has an address of 1 to {ADDRESS_BYTES_MAX} bytes"
+        ));
+    }
+    Ok(())
+}
+
+/// Every member holds the retained messages of the meta group. A node that is too small for them would stop new ones at all nodes.
+/// One of a similar size may join a full cluster.
+pub(super) fn check_memory(budget: u64, meta: &MetaState) -> Result<(), String> {
+    let is_smaller = meta
+        .retained_budget()
+        .is_some_and(|least| is_larger(least.bytes, budget));
+    if is_smaller && (1..meta.retained().memory()).contains(&budget) {
+        return Err(format!(
+            "the retained messages need more than the {budget} bytes that this node has for them: give it more memory, or raise its `limits.memory_high_water`"
         ));
     }
     Ok(())

@@ -10,7 +10,7 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::BacklogSum;
-use flotte_cluster_steps::clients::outgrown::to_give_up;
+use flotte_cluster_steps::clients::outgrown::{has_less_memory, to_give_up};
 use flotte_cluster_steps::membership::Move;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::catching_up::LAG_REPORTED_AFTER;
 use super::unfit_groups::note_outgrown;
+use crate::runtime::devices;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{LogKey, Node};
 
@@ -53,8 +54,17 @@ pub async fn ask_sizes(node: Arc<Node>) {
         } else {
             peers.retain(|id| !node.backlogs.sizes.lock().0.contains_key(id));
         }
-        join_all(peers.into_iter().map(|peer| ask_size(&node, peer))).await;
+        update_sizes(&node, peers).await;
     }
+}
+
+/// Asks the other nodes among `ids` for their sizes.
+pub async fn update_sizes(node: &Node, ids: impl IntoIterator<Item = NodeId>) {
+    let mut calls = Vec::new();
+    for id in ids {
+        calls.extend((id != node.id).then(|| ask_size(node, id)));
+    }
+    join_all(calls).await;
 }
 
 async fn ask_size(node: &Node, peer: NodeId) {
@@ -76,7 +86,7 @@ pub fn outvoted_groups(node: &Node, measure: Measure) -> BTreeSet<GroupId> {
         .collect()
 }
 
-/// Gives up replicas while the `held` backlogs exceed what this node has for them.
+/// Gives up replicas while the `held` backlogs or the retained messages exceed what this node has for them.
 pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum) {
     let (budget, mut lacks_memory) = (node.backlogs.budget(), false);
     for measure in MEASURES {
@@ -94,37 +104,81 @@ pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum
         for group in to_give_up(candidates.collect(), used, limit) {
             node.backlogs.keep(measure, used);
             lacks_memory |= measure == Measure::Resident;
-            let moved = move_away(node, group).filter(|_| node.lease.held());
-            if node
-                .is_due(LogKey::Outgrown(group, moved.is_some()))
-                .is_some()
-            {
-                let resource = if measure == Measure::Resident {
-                    "memory"
-                } else {
-                    "disk"
-                };
-                let next = if moved.is_some() {
-                    "gives up its replica"
-                } else {
-                    "keeps its replica until the others can do without it"
-                };
-                warn!(%group, used, limit, "the queues have outgrown the {resource} of this node, so it {next}");
-            }
-            if let Some(moved) = moved {
-                note_outgrown(node, group);
-                // A repeated proposal has no effect.
-                drop(incarnation.proposers.meta(Command::Place(moved.into())));
-            }
+            let resource = if measure == Measure::Resident {
+                "memory"
+            } else {
+                "disk"
+            };
+            give_up(node, incarnation, group, resource, used, limit);
         }
     }
     node.backlogs
         .lacks_memory
         .store(lacks_memory, Ordering::Relaxed);
+    give_up_device_topics(node, incarnation);
+}
+
+/// The memory of all retained messages from which on a smaller node gives up device topics. The budget may be all its memory.
+pub fn device_topics_limit(node: &Node) -> u64 {
+    node.retained_budget
+        .load(Ordering::Relaxed)
+        .min(node.size().memory_bytes / 4 * 3)
+}
+
+fn give_up_device_topics(node: &Node, incarnation: &Incarnation) {
+    let mut used = node.meta.read().retained().memory();
+    let (limit, mut candidates) = (device_topics_limit(node), Vec::new());
+    if used + devices::usage(node).1 <= limit {
+        return;
+    }
+    for machine in node.machines() {
+        let (group, bytes) = (machine.group(), machine.read().retained_usage().memory);
+        let meta = node.meta.read();
+        // A replica that is already moving away does not count.
+        if let Some(set) = meta
+            .placement()
+            .get(&group)
+            .filter(|set| set.members.contains(&node.id))
+        {
+            used += bytes;
+            candidates
+                .extend(has_less_memory(&meta, node.id, &set.members).then_some((group, bytes)));
+        }
+    }
+    for group in to_give_up(candidates, used, limit) {
+        give_up(node, incarnation, group, "retained budget", used, limit);
+    }
+}
+
+fn give_up(
+    node: &Node,
+    incarnation: &Incarnation,
+    group: GroupId,
+    resource: &str,
+    used: u64,
+    limit: u64,
+) {
+    let moved = move_away(node, group).filter(|_| node.lease.held());
+    if node
+        .is_due(LogKey::Outgrown(group, moved.is_some()))
+        .is_some()
+    {
+        let next = if moved.is_some() {
+            "gives up its replica"
+        } else {
+            "keeps its replica until the others can do without it"
+        };
+        warn!(%group, used, limit, "a group has outgrown the {resource} of this node, so it {next}");
+    }
+    if let Some(moved) = moved {
+        note_outgrown(node, group);
+        // A repeated proposal has no effect.
+        drop(incarnation.proposers.meta(Command::Place(moved.into())));
+    }
 }
 
 /// The move that takes this node out of a group. A majority of the other voters must be there, and have caught up.
-fn move_away(node: &Node, group: GroupId) -> Option<Move> {
+pub fn move_away(node: &Node, group: GroupId) -> Option<Move> {
     let (lagging, now_ms) = (node.lagging.lock().clone(), node.meta.time().now_ms());
     let meta = node.meta.read();
     let assigned = meta

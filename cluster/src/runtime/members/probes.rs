@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
@@ -35,8 +35,14 @@ pub struct Membership {
 impl Membership {
     /// Probes every known address. One of them may be this node's own address.
     pub(crate) async fn probe_all(&self, ask: probe_request::Ask) -> Vec<(String, ProbeResponse)> {
+        let budget = self.node.retained_budget.load(Ordering::Relaxed);
         let request = ProbeRequest {
             ask: ask.into(),
+            retained_budget: if ask == probe_request::Ask::Join {
+                budget
+            } else {
+                0
+            },
             ..self.node.introduction()
         };
         let mut addresses = self.discovery.addresses().await;
@@ -139,8 +145,48 @@ impl Membership {
     }
 }
 
+/// The incarnation of a probed node, as far as its cluster has admitted it. A clone claims a higher one, and a node that believed
+/// it would refuse the original.
+pub(crate) fn admitted_incarnation(hello: &Hello, response: &ProbeResponse) -> u64 {
+    if hello.cluster_id == 0 {
+        return hello.incarnation;
+    }
+    let listed = response
+        .members
+        .iter()
+        .find(|one| one.node_id == hello.node_id);
+    listed.map_or(0, |one| one.incarnation.min(hello.incarnation))
+}
+
 pub(crate) fn other(hello: &Option<Hello>, me: NodeId) -> Option<&Hello> {
     hello
         .as_ref()
         .filter(|hello| hello.node_id != 0 && hello.node_id != me.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotte_proto::Member;
+
+    use super::*;
+
+    #[test]
+    fn the_claim_of_a_member_counts_only_as_far_as_it_is_listed() {
+        for (cluster_id, listed, admitted) in [(0, None, 5), (1, None, 0), (1, Some(4), 4)] {
+            let hello = Hello {
+                cluster_id,
+                incarnation: 5,
+                ..Hello::default()
+            };
+            let member = listed.map(|incarnation| Member {
+                incarnation,
+                ..Member::default()
+            });
+            let response = ProbeResponse {
+                members: Vec::from_iter(member),
+                ..ProbeResponse::default()
+            };
+            assert_eq!(admitted_incarnation(&hello, &response), admitted);
+        }
+    }
 }

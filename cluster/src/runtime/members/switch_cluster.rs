@@ -1,6 +1,7 @@
 //! Moves a single-node cluster into another cluster. This module checks the conditions and saves the join order. The next start
 //! moves the old data aside and joins with a new identity.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotte_cluster_net::{CallError, check};
@@ -46,6 +47,9 @@ pub enum JoinError {
         "that cluster has a member of this name, which is up: {0}; give this node another `node.name`"
     )]
     NameTaken(String),
+    /// The cluster would not admit this node.
+    #[error("the cluster would refuse this node: {0}")]
+    Refused(String),
     /// This node is not Up yet, or its incarnation has ended.
     #[error("this node is not up")]
     NotUp,
@@ -80,6 +84,7 @@ impl Membership {
             };
             let request = ProbeRequest {
                 hello: Some(hello.clone()),
+                retained_budget: self.node.retained_budget.load(Ordering::Relaxed),
                 ..ProbeRequest::default()
             };
             let answer = self.node.network.probe(address, request, ANSWER_MAX).await;
@@ -131,6 +136,9 @@ fn judge(
     let is_namesake = |member: &&Member| member.name == hello.name && member.up;
     if let Some(namesake) = answer.members.iter().find(is_namesake) {
         return Err(JoinError::NameTaken(namesake.advertise.clone()));
+    }
+    if !answer.refused.is_empty() {
+        return Err(JoinError::Refused(answer.refused.clone()));
     }
     let mut addresses = vec![address.to_owned()];
     let others = answer.members.iter().map(|member| &member.advertise);

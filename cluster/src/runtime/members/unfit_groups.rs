@@ -3,22 +3,24 @@
 //! that has started is never refused, because a change of voters that has begun may need it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::Usage;
 use flotte_cluster_state::meta::{Layout, ReplicaSet};
 use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need};
+use flotte_cluster_steps::clients::outgrown::has_less_memory;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::sessions_request::Ask;
-use flotte_proto::{GroupSize, SessionsRequest, SetUnfitGroups, SizeAsked};
+use flotte_proto::{GroupSize, Measure, SessionsRequest, SetUnfitGroups, SizeAsked};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tracing::warn;
 
+use super::outgrown_groups::{device_topics_limit, move_away, update_sizes};
 use crate::runtime::devices;
 use crate::runtime::node::{Node, Replica};
 
@@ -30,6 +32,8 @@ const RETRY_AFTER: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long a holder may take to replace its snapshot.
 const COMPACT_MAX: Duration = Duration::from_secs(10);
+/// How long the stored replicas of a small node wait for their verdicts at a start.
+const RETURN_MAX: Duration = Duration::from_secs(10);
 
 /// The groups that are moving to this node, and those that did not fit.
 #[derive(Default)]
@@ -37,6 +41,8 @@ pub struct Verdicts {
     all: Mutex<BTreeMap<GroupId, Verdict>>,
     /// The groups that this node has given up. They return only if they can grow here.
     outgrown: Mutex<BTreeSet<GroupId>>,
+    /// When the first stored replica began to wait for its verdict.
+    returned: OnceLock<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -50,11 +56,12 @@ struct Verdict {
 /// Tells whether the replica of a group may start. A new one waits for its verdict.
 pub fn may_start(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
     let verdict = node.verdicts.all.lock().get(&id).copied();
-    match verdict.map(|one| one.unfit_since.is_none()) {
-        Some(true) => true,
+    match verdict.map(|one| one.unfit_since) {
+        Some(None) => true,
+        Some(Some(since)) if is_outgrown(node, id) && since.elapsed() < RETRY_AFTER[0] => false,
         // While the move is taken back, this node counts as outgoing, and the leader may still be sending the snapshot.
-        Some(false) => node.host.replicas().log_end(id).is_some(),
-        None => !is_new(node, id, assigned),
+        Some(Some(_)) => node.host.replicas().log_end(id).is_some(),
+        None => !is_new(node, id, assigned) && !is_returning(node, id, assigned),
     }
 }
 
@@ -116,6 +123,9 @@ pub async fn judge_moves(node: Arc<Node>) {
             let known = node.verdicts.all.lock().get(id).copied();
             let verdict = match known {
                 Some(verdict) => review(&node, *id, assigned, verdict),
+                None if is_returning(&node, *id, assigned) => {
+                    judge_return(&node, *id, assigned).await
+                }
                 None if !is_new(&node, *id, assigned) => continue,
                 None => judge(&node, *id, assigned).await,
             };
@@ -146,6 +156,30 @@ fn is_new(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
         && node.host.replicas().log_end(id).is_none()
 }
 
+/// Tells whether a stored replica waits at a start. A larger majority may have let its group outgrow this node meanwhile.
+fn is_returning(node: &Node, id: GroupId, assigned: &ReplicaSet) -> bool {
+    !assigned.moving
+        && assigned.names(node.id)
+        && node.replica(id).is_none()
+        && node.host.replicas().log_end(id).is_some()
+        && may_have_less_memory(node, assigned)
+        && node.verdicts.returned.get_or_init(Instant::now).elapsed() < RETURN_MAX
+}
+
+/// While the log of the meta group is replayed, the budgets may still be missing.
+fn may_have_less_memory(node: &Node, assigned: &ReplicaSet) -> bool {
+    let replays = node.incarnation().is_none()
+        && node.meta_group.applied() < node.meta_group.last_log_at_start();
+    let meta = node.meta.read();
+    let is_unknown = |id: &NodeId| {
+        meta.members()
+            .get(id)
+            .is_some_and(|one| one.retained_budget == 0)
+    };
+    has_less_memory(&meta, node.id, &assigned.members)
+        || replays && assigned.members.iter().any(is_unknown)
+}
+
 fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
     assigned.incoming().any(|id| id == node.id)
 }
@@ -154,6 +188,7 @@ fn is_incoming(node: &Node, assigned: &ReplicaSet) -> bool {
 async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
     node.incarnation()
         .filter(|_| node.size().memory_bytes > 0)?;
+    update_sizes(node, unfit_for(node, id)).await;
     let mut verdict = Verdict {
         size: expected_size(node, id, assigned).await?,
         cause: cause(node, id, assigned),
@@ -163,6 +198,37 @@ async fn judge(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdic
         verdict.size = ask_size(node, id, assigned, SizeAsked { compact: true }).await?;
     }
     Some(verdict.with(id, lack(node, id, &verdict)))
+}
+
+/// Gives up a stored replica whose group no longer fits into the memory, if the others can do without it.
+async fn judge_return(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<Verdict> {
+    let incarnation = node
+        .incarnation()
+        .filter(|_| node.size().memory_bytes > 0 && node.lease.held())?;
+    let (size, ()) = tokio::join!(
+        ask_size(node, id, assigned, SizeAsked::default()),
+        update_sizes(node, assigned.members.clone())
+    );
+    let mut verdict = Verdict {
+        size: size.unwrap_or_default(),
+        cause: Cause::Order,
+        unfit_since: None,
+    };
+    let lacking_memory_bytes = lack(node, id, &verdict).memory_bytes;
+    let connected = assigned
+        .members
+        .iter()
+        .filter(|id| node.network.connected(**id))
+        .count();
+    if lacking_memory_bytes > 0 && connected * 2 > assigned.members.len() {
+        // The others may need a moment to catch up.
+        let moved = move_away(node, id)?;
+        warn!(group = %id, lacking_memory_bytes, "a group has outgrown the memory of this node, so it gives up its replica");
+        node.verdicts.outgrown.lock().insert(id);
+        verdict.unfit_since = Some(Instant::now());
+        drop(incarnation.proposers.meta(Command::Place(moved.into())));
+    }
+    Some(verdict)
 }
 
 fn is_outgrown(node: &Node, id: GroupId) -> bool {
@@ -190,9 +256,31 @@ fn cause(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Cause {
     if is_outgrown(node, id) {
         return Cause::Repair;
     }
+    let is_given_up = unfit_for(node, id).into_iter().any(|other| {
+        let sizes = node.backlogs.sizes.lock();
+        [Measure::Resident, Measure::Whole]
+            .into_iter()
+            .any(|measure| sizes.outvoting(other, &[node.id], measure).is_some())
+    });
     let meta = node.meta.read();
     let size = Layout::new(meta.members()).size(meta.settings().replication_factor as usize);
-    Cause::of(assigned, meta.members(), size)
+    match Cause::of(assigned, meta.members(), size) {
+        // A smaller node that has given the group up counts like a dead holder. It leaves at least two others.
+        Cause::Order if is_given_up && Cause::of(assigned, meta.members(), 2) != Cause::Order => {
+            Cause::Repair
+        }
+        cause => cause,
+    }
+}
+
+/// The members that have reported the group as unfit.
+fn unfit_for(node: &Node, id: GroupId) -> Vec<NodeId> {
+    let meta = node.meta.read();
+    let unfit = meta
+        .members()
+        .iter()
+        .filter(|(_, one)| one.unfit_groups.contains(&id.0));
+    unfit.map(|(member, _)| *member).collect()
 }
 
 /// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
@@ -250,7 +338,8 @@ fn review(node: &Node, id: GroupId, assigned: &ReplicaSet, verdict: Verdict) -> 
             let enough = node.config.disk.enough(&usage);
             lack.disk_bytes = enough.saturating_sub(usage.reservable());
         }
-        return is_incoming(node, assigned).then(|| verdict.with(id, lack));
+        let is_coming = is_incoming(node, assigned) || is_returning(node, id, assigned);
+        return is_coming.then(|| verdict.with(id, lack));
     };
     // The next move of the group may have another cause.
     let cause = cause(node, id, assigned);
@@ -282,7 +371,14 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         promised = promised.and(rest);
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
-    let of_meta = node.meta.read().retained().memory();
+    let (of_meta, is_smaller) = {
+        let meta = node.meta.read();
+        let is_smaller = |set: &ReplicaSet| has_less_memory(&meta, node.id, &set.members);
+        (
+            meta.retained().memory(),
+            meta.placement().get(&id).is_some_and(is_smaller),
+        )
+    };
     let retained_budget =
         Some(node.retained_budget.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
     let capacity = Capacity {
@@ -294,7 +390,11 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         promised,
         memory: node.local.memory(),
     };
-    let capacity = capacity.for_move(verdict.cause, &verdict.size);
+    let mut capacity = capacity.for_move(verdict.cause, &verdict.size);
+    // Whatever the cause, a smaller node would have to give the group up again.
+    if is_smaller {
+        capacity.retained_budget = capacity.retained_budget.min(device_topics_limit(node));
+    }
     let mut lack = capacity.lack(need(&verdict.size));
     let usage = node.disk.usage();
     if usage.total > 0 {

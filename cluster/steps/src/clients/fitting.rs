@@ -102,7 +102,7 @@ impl Need {
     }
 
     /// All its memory.
-    fn memory_bytes(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         self.backlog.memory_bytes + memory_of(self.clients) + self.retained_bytes
     }
 

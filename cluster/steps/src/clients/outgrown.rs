@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_state::meta::MetaState;
 use flotte_proto::{Measure, NodeSize};
 
 use super::fitting::SMALL_BYTES;
@@ -25,11 +26,27 @@ impl Sizes {
             (Some(Some(size)), Measure::Resident) => size.memory_bytes,
             (Some(Some(size)), Measure::Whole) => size.disk_bytes,
         };
-        let mut all = Vec::from_iter(voters.iter().map(bytes));
-        all.sort_unstable_by_key(|bytes| Reverse(*bytes));
-        let (of_majority, own) = (*all.get(voters.len() / 2)?, bytes(&me));
-        (of_majority > own.saturating_add(own / 4)).then_some(of_majority)
+        outvoting(bytes(&me), voters.iter().map(bytes))
     }
+}
+
+/// Tells whether `node` is outvoted among `voters` by the budgets for retained messages. These follow the memory, and are replicated.
+pub fn has_less_memory(meta: &MetaState, node: NodeId, voters: &[NodeId]) -> bool {
+    let budget = |id: &NodeId| meta.members().get(id).map_or(0, |one| one.retained_budget);
+    budget(&node) > 0 && outvoting(budget(&node), voters.iter().map(budget)).is_some()
+}
+
+/// Tells whether one machine has over a quarter more of a resource than another.
+pub fn is_larger(bytes: u64, than: u64) -> bool {
+    bytes > than.saturating_add(than / 4)
+}
+
+fn outvoting(own: u64, voters: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut all = Vec::from_iter(voters);
+    all.sort_unstable_by_key(|bytes| Reverse(*bytes));
+    all.get(all.len() / 2)
+        .copied()
+        .filter(|of_majority| is_larger(*of_majority, own))
 }
 
 /// Chooses the largest `candidates`, until the `held` bytes fit into the limit. Very small ones stay, because they would free nothing.

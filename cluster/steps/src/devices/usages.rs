@@ -8,6 +8,11 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::{MetaState, ReplicaSet};
 use flotte_proto::RetainedUsage;
 
+use crate::clients::outgrown::{has_less_memory, is_larger};
+
+/// How far a small node may exceed its budget. Messages keep coming while it gives up a replica.
+const GRACE_BYTES_MAX: u64 = 32 << 20;
+
 /// What this node knows of each session group.
 #[derive(Debug, Default)]
 pub struct Usages(BTreeMap<GroupId, Known>);
@@ -105,36 +110,54 @@ impl Usages {
         let left = |node: &NodeId| {
             let headroom = meta.members().get(node)?.retained_budget;
             let others = meta.placement().iter();
-            let others = others.filter(|(id, set)| **id != group && set.members.contains(node));
+            let others = others.filter(|(id, set)| **id != group && stays(set, node));
             let used: u64 = others
                 .filter_map(|(id, _)| self.0.get(id))
                 .map(|known| known.expected().memory)
                 .sum();
-            (headroom > 0).then(|| headroom.saturating_sub(used))
+            (headroom > 0).then(|| {
+                headroom
+                    .saturating_add(self.grace(*node, headroom, meta))
+                    .saturating_sub(used)
+            })
         };
         let Some(set) = meta.placement().get(&group) else {
             return meta.members().keys().filter_map(left).min();
         };
-        let held = self.0.get(&group).map_or(0, |known| known.latest.memory);
-        least_budget(set, held, |node| {
-            Some(left(node)?.saturating_sub(meta.retained().memory()))
-        })
+        Some(budget_of(set, left)?.saturating_sub(meta.retained().memory()))
+    }
+
+    /// What a node may hold beyond its `budget`: no more than it can give up.
+    fn grace(&self, node: NodeId, budget: u64, meta: &MetaState) -> u64 {
+        if !meta
+            .members()
+            .values()
+            .any(|one| is_larger(one.retained_budget, budget))
+        {
+            return 0;
+        }
+        let outvoted = meta
+            .placement()
+            .iter()
+            .filter(|(_, set)| stays(set, &node) && has_less_memory(meta, node, &set.members));
+        let bytes: u64 = outvoted
+            .filter_map(|(id, _)| Some(self.0.get(id)?.expected().memory))
+            .sum();
+        bytes.min(budget).min(GRACE_BYTES_MAX)
     }
 }
 
-/// The target of a move refuses a group that is too large for it. Until then, its budget must not stop the group's messages. It
-/// counts only if no other node has a budget.
-fn least_budget(
-    set: &ReplicaSet,
-    held: u64,
-    budget_of: impl Fn(&NodeId) -> Option<u64>,
-) -> Option<u64> {
-    let budgets = set.members.iter().filter_map(|node| {
-        let budget = budget_of(node)?;
-        let is_unfit = budget < held && set.incoming().any(|id| id == *node);
-        Some((is_unfit, budget))
-    });
-    budgets.min().map(|(_, budget)| budget)
+/// Tells whether a group counts against the budget of a node. The target of a move may still refuse the group, so it counts only
+/// after the move.
+fn stays(set: &ReplicaSet, node: &NodeId) -> bool {
+    set.members.contains(node) && set.incoming().all(|id| id != *node)
+}
+
+/// If no node stays, either side of the move may end up with the group.
+fn budget_of(set: &ReplicaSet, left: impl Fn(&NodeId) -> Option<u64>) -> Option<u64> {
+    let staying = set.members.iter().filter(|node| stays(set, node));
+    let least = staying.filter_map(&left).min();
+    least.or_else(|| set.members.iter().chain(&set.former).filter_map(left).max())
 }
 
 #[cfg(test)]
@@ -142,24 +165,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_to_a_node_that_is_too_small_does_not_lower_the_limit() {
+    fn a_move_to_a_small_node_does_not_lower_the_limit() {
         let (small, large) = (NodeId(32), NodeId(900));
-        for (former, members, held, limit) in [
-            (vec![large], vec![small, large], 40, 900),
-            (vec![large], vec![small, large], 32, 32),
-            (vec![large], vec![small], 40, 32),
-            (vec![], vec![small, large], 40, 32),
+        for (former, members, limit) in [
+            (vec![large], vec![small, large], 900),
+            (vec![large], vec![small], 900),
+            (vec![small], vec![large], 900),
+            (vec![], vec![small, large], 32),
         ] {
             let set = ReplicaSet {
                 members,
                 former,
                 ..ReplicaSet::default()
             };
-            assert_eq!(
-                least_budget(&set, held, |node| Some(node.0)),
-                Some(limit),
-                "{set:?}"
-            );
+            assert_eq!(budget_of(&set, |node| Some(node.0)), Some(limit), "{set:?}");
+            assert_eq!(stays(&set, &small), limit == 32, "{set:?}");
         }
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flotte_api::backup::{RestoreLine, RestoreQuery, RestoreState, Restored};
 use flotte_cluster::backup::{Contents, Error};
 use flotte_cluster::config::StorageLimits;
-use flotte_cluster::handle::AddPatternError;
+use flotte_cluster::handle::{AddPatternError, RestoreNeeds};
 use flotte_config::Config;
 use flotte_mqtt::topic::DevicePattern;
 use futures::{StreamExt as _, stream};
@@ -79,16 +79,16 @@ pub(crate) async fn restore(
     body: Body,
 ) -> Response {
     let checked = async {
-        let (file, contents) = receive(&context, &asked, body.into_data_stream()).await?;
+        let (file, contents, needs) = receive(&context, &asked, body.into_data_stream()).await?;
         let restorer = context.shared.cluster().restorer().await?;
         restorer.check(contents.id)?;
-        Ok((file, contents, restorer))
+        let over_limits = all_exceeded(&contents, needs, &context).await;
+        Ok((file, contents, over_limits, restorer))
     };
-    let (file, contents, restorer) = match checked.await {
+    let (file, contents, over_limits, restorer) = match checked.await {
         Ok(checked) => checked,
         Err(error) => return refusal(REFUSED, &error),
     };
-    let over_limits = all_exceeded(&contents, &context);
     if !over_limits.is_empty() && !asked.over_limits {
         let detail = format!(
             "the backup exceeds limits of this node: {}. Raise them, or restore everything with `--over-limits`",
@@ -208,9 +208,10 @@ async fn receive(
     context: &Context,
     asked: &RestoreQuery,
     mut body: BodyDataStream,
-) -> Result<(File, Contents), Error> {
+) -> Result<(File, Contents, RestoreNeeds), Error> {
     let (pieces, mut arrived) = mpsc::channel::<Bytes>(PIECES);
     let shared = Arc::clone(&context.shared);
+    let mut needs = shared.cluster().restore_needs();
     let mut verifier = shared.cluster().verifier();
     if asked.without_device_topics {
         verifier.ignore_patterns();
@@ -221,10 +222,10 @@ async fn receive(
             if shared.cluster().is_full() {
                 return Err(Error::DiskFull);
             }
-            verifier.push(&piece)?;
+            verifier.push_with(&piece, |record| needs.handle(record))?;
             file.write_all(&piece)?;
         }
-        Ok((file, verifier.finish()?))
+        Ok((file, verifier.finish()?, needs))
     });
     let forward = async move {
         while let Ok(Some(Ok(piece))) = tokio::time::timeout(SILENCE_MAX, body.next()).await {
@@ -237,7 +238,7 @@ async fn receive(
 }
 
 /// Describes all limits that the backup exceeds: those of keys, and those that follow from the memory.
-fn all_exceeded(backup: &Contents, context: &Context) -> Vec<String> {
+async fn all_exceeded(backup: &Contents, needs: RestoreNeeds, context: &Context) -> Vec<String> {
     let (config, storage) = (
         &context.shared.config,
         context.shared.cluster().storage_limits(),
@@ -245,6 +246,9 @@ fn all_exceeded(backup: &Contents, context: &Context) -> Vec<String> {
     let mut all = exceeded(backup, config);
     all.extend(exceeded_budget(backup, context));
     all.extend(exceeded_sessions(backup, config, storage));
+    if let Some((name, memory, needed)) = context.shared.cluster().lacking_memory(needs).await {
+        all.push(format!("{name} may use {memory} bytes of memory, and its sessions and queues need {needed}, so it could be killed at every start"));
+    }
     all
 }
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Query, State};
 use axum::response::Response;
@@ -32,6 +32,8 @@ use crate::{erased, queries};
 const CLOCK_READINGS: usize = 3;
 /// The syncs of the journal in this time are judged.
 const JOURNAL_MS: u64 = 60_000;
+/// A longer scrub goes on in the background, and a later call reports what it has found.
+const SCRUB_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Lists the findings, the worst first.
 pub(crate) async fn doctor(
@@ -118,7 +120,8 @@ impl queries::Query for Examine {
     async fn answer(self, context: Context) -> Examination {
         let (shared, vitals) = (&context.shared, &context.vitals);
         let cloned = context.clone();
-        let (trusted, sync, mut judgements) = tokio::join!(
+        let (has_damage, trusted, sync, mut judgements) = tokio::join!(
+            shared.cluster().scrub(SCRUB_PATIENCE),
             erased::spawn_blocking(move || trusted_certificates(&cloned)),
             vitals.measurements.disk_sync(shared),
             vitals.measurements.network(shared)
@@ -144,6 +147,7 @@ impl queries::Query for Examine {
                 .iter()
                 .map(|problem| Judgement::fail("quarantine", problem.clone(), advice)),
         );
+        judgements.extend(has_damage.then(machine::damaged_files));
         judgements.extend(trusted.unwrap_or_default());
         judgements.extend([
             machine::status(serves, &problems),

@@ -134,6 +134,7 @@ fn not_joined(error: &JoinError) -> Response {
         | JoinError::NoCluster(..)
         | JoinError::Member
         | JoinError::NotAlone(_)
+        | JoinError::Refused(_)
         | JoinError::NameTaken(_) => (StatusCode::CONFLICT, "Refused"),
     };
     problem(status, title, &error.to_string())

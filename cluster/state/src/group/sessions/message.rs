@@ -333,10 +333,17 @@ impl Stored {
     }
 
     fn least_memory_bytes(&self) -> u64 {
-        match self.payload_bytes() < PAYLOAD_BYTES_MIN {
-            true => self.memory_bytes(),
-            false => (MEMORY_BYTES + self.payload_at() + size_of::<Apart>()) as u64,
-        }
+        Self::least_memory_of(self.payload_at(), self.payload_bytes())
+    }
+
+    /// The memory of a message whose payload is in a file, if it is large enough for that. `head_bytes` are all its other data.
+    pub fn least_memory_of(head_bytes: usize, payload_bytes: usize) -> u64 {
+        let payload = if payload_bytes < PAYLOAD_BYTES_MIN {
+            payload_bytes
+        } else {
+            size_of::<Apart>()
+        };
+        (MEMORY_BYTES + head_bytes + payload) as u64
     }
 
     fn disk_bytes(&self) -> u64 {

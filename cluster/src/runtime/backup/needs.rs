@@ -1,0 +1,141 @@
+//! Works out the memory that the sessions and queues of a backup will take, before a restore changes anything. A node that runs out of
+//! memory while it applies its log does so again at each start.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::group::{BacklogSum, Stored};
+use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_steps::clients::fitting::Need;
+use flotte_proto::backup_record::Record;
+use flotte_proto::{BackupMessage, BackupQueued};
+
+use super::lanes::RestoredLanes;
+use crate::runtime::members::outgrown_groups::update_sizes;
+use crate::runtime::node::Node;
+
+/// The least that each session group of this cluster needs for the records of a file. Retained messages have their own budget.
+pub struct RestoreNeeds {
+    groups: u32,
+    lanes: RestoredLanes,
+    needs: BTreeMap<GroupId, Need>,
+}
+
+impl RestoreNeeds {
+    pub(crate) fn new(groups: u32, level: FeatureLevel) -> Self {
+        Self {
+            groups,
+            lanes: RestoredLanes::new(groups, level),
+            needs: BTreeMap::new(),
+        }
+    }
+
+    /// Counts the next record of the file.
+    pub fn handle(&mut self, record: &Record) {
+        match record {
+            Record::Session(one) if !one.continued => {
+                let group = GroupId::of(&one.client, self.groups);
+                self.needs.entry(group).or_default().clients.sessions += 1;
+            }
+            Record::Share(one) => {
+                self.lanes.learn(one);
+            }
+            Record::Queued(BackupQueued {
+                message: Some(message),
+                copies,
+            }) => {
+                let mut holders = BTreeSet::new();
+                for group in copies.iter().map(|copy| self.lanes.group_of(copy)) {
+                    let backlog = &mut self.needs.entry(group).or_default().backlog;
+                    backlog.memory_bytes += BacklogSum::COPY_MEMORY_BYTES;
+                    if holders.insert(group) {
+                        backlog.memory_bytes += least_memory(message);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// See [`Cluster::lacking_memory`](crate::Cluster::lacking_memory).
+    pub(crate) async fn lacking_memory(&self, node: &Node) -> Option<(String, u64, u64)> {
+        let placement = node.meta.read().placement().clone();
+        let holders = BTreeSet::from_iter(placement.values().flat_map(|set| set.members.clone()));
+        update_sizes(node, holders).await;
+        // A node that has just started has not noted its own size yet.
+        let own = node
+            .local
+            .memory()
+            .map(|memory| memory.high_water.min(memory.obtainable));
+        let sizes = node.backlogs.sizes.lock().0.clone();
+        let memory_of = |id: NodeId| {
+            if id == node.id {
+                own
+            } else {
+                Some((*sizes.get(&id)?)?.memory_bytes)
+            }
+        };
+        let (id, memory, needed) = self.too_small(&placement, memory_of)?;
+        Some((node.name_of(id), memory, needed))
+    }
+
+    /// A minority of small nodes is no obstacle, because they give up their replicas.
+    fn too_small(
+        &self,
+        placement: &BTreeMap<GroupId, ReplicaSet>,
+        memory_of: impl Fn(NodeId) -> Option<u64>,
+    ) -> Option<(NodeId, u64, u64)> {
+        let lack_of = |id: &NodeId| {
+            let held = placement.iter().filter(|(_, set)| set.members.contains(id));
+            let needed: u64 = held
+                .filter_map(|(group, _)| self.needs.get(group))
+                .map(Need::memory_bytes)
+                .sum();
+            let memory = memory_of(*id).filter(|memory| *memory < needed)?;
+            Some((*id, memory, needed))
+        };
+        placement.values().find_map(|set| {
+            let majority = set.members.len() / 2 + 1;
+            set.members
+                .iter()
+                .filter_map(lack_of)
+                .nth(set.members.len().saturating_sub(majority))
+        })
+    }
+}
+
+fn least_memory(message: &BackupMessage) -> u64 {
+    let head = message.topic.len() + message.properties.len();
+    Stored::least_memory_of(head, message.payload.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_group_without_a_majority_of_large_nodes_stops_a_restore() {
+        let mut needs = RestoreNeeds::new(1, FeatureLevel::LANES);
+        needs
+            .needs
+            .entry(GroupId(1))
+            .or_default()
+            .backlog
+            .memory_bytes = 10;
+        for (memories, fits) in [
+            (&[10][..], true),
+            (&[9], false),
+            (&[9, 10], false),
+            (&[9, 10, 11], true),
+            (&[8, 9, 10], false),
+        ] {
+            let set = ReplicaSet {
+                members: memories.iter().copied().map(NodeId).collect(),
+                ..ReplicaSet::default()
+            };
+            let found = needs.too_small(&[(GroupId(1), set)].into(), |id| Some(id.0));
+            assert_eq!(found.is_none(), fits, "{memories:?}");
+        }
+    }
+}
