@@ -12,6 +12,9 @@ use flotte_cluster_state::group::BacklogSum;
 
 /// No replica is larger. The bound keeps a size from the network from overflowing the sums.
 const REPLICA_BYTES_MAX: u64 = 1 << 50;
+/// On a nearly full disk, backlogs take this many times their size: in payload files, a snapshot, the reserve for the next snapshot,
+/// and the shortened journal.
+pub(crate) const BACKLOG_DISK_FACTOR: u64 = 5;
 
 /// Limits on the disk usage of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,14 +94,13 @@ impl DiskLimits {
         reserve + reserve / 4
     }
 
-    /// The size of the backlogs that fit on the disk, if they are `held` now. On a nearly full disk they take five times their size:
-    /// in payload files, a snapshot, the reserve for the next snapshot, and the shortened journal.
+    /// The size of the backlogs that fit on the disk, if they are `held` now.
     pub fn backlog_bytes_max(&self, usage: &Usage, held: BacklogSum, payload_files: u64) -> u64 {
         let own = usage.journal + usage.snapshots + usage.staged + payload_files;
         let capacity = usage.free + own;
         let fixed = (self.reserve_bytes / 2 * 3 + 4 * self.journal.segment_bytes).min(capacity / 2);
         let other_data = usage.live.saturating_sub(held.disk_bytes);
-        (capacity - fixed).saturating_sub(2 * other_data) / 5
+        (capacity - fixed).saturating_sub(2 * other_data) / BACKLOG_DISK_FACTOR
     }
 
     /// The bytes that the disk lacks for a new replica of this size; 0 if it fits and leaves the disk well clear of being full.

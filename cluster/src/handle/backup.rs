@@ -46,15 +46,15 @@ impl Cluster {
         Verifier::for_groups(groups, self.possible_lanes())
     }
 
-    /// Returns what counts the memory that the sessions and queues of a backup would take in this cluster.
+    /// Returns what counts the space that the sessions and queues of a backup would take in this cluster.
     pub fn restore_needs(&self) -> RestoreNeeds {
         let meta = self.node.meta.read();
         RestoreNeeds::new(meta.settings().session_groups.max(1), meta.feature_level())
     }
 
-    /// A member that a restore needs, and that is too small for its sessions and queues: its name, its memory and its need, in bytes.
-    pub fn lacking_memory(&self, needs: RestoreNeeds) -> BoxFuture<'_, Option<(String, u64, u64)>> {
-        Box::pin(async move { needs.lacking_memory(&self.node).await })
+    /// Describes the members that a restore needs, and whose memory or disk is too small for its sessions and queues.
+    pub fn lacking_space(&self, needs: RestoreNeeds) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move { needs.lacking_space(&self.node).await })
     }
 
     /// The member that lacks the most memory for its retained messages of a backup: its name, its budget and its need, in bytes.

@@ -9,7 +9,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
 use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
-use flotte_cluster_steps::clients::budget::{Budget, Reading};
+use flotte_cluster_steps::clients::budget::{Budget, Memory, Reading};
 use flotte_cluster_steps::clients::outgrown::Sizes;
 use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule};
 use parking_lot::{Mutex, RwLock};
@@ -137,20 +137,8 @@ impl Node {
             }
         }
         let held: BacklogSum = replicas.values().map(|one| one.held).sum();
-        let (memory, usage) = (self.local.memory(), self.disk.usage());
-        let payload_files = groups
-            .values()
-            .map(|one| one.machine.payload_file_bytes())
-            .sum();
-        let fitting = self
-            .config
-            .disk
-            .backlog_bytes_max(&usage, held, payload_files);
-        let size = NodeSize {
-            memory_bytes: memory
-                .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),
-            disk_bytes: if usage.total > 0 { fitting } else { u64::MAX },
-        };
+        let memory = self.local.memory();
+        let size = self.measure_size(held, memory);
         self.backlogs.sizes.lock().0.insert(self.id, Some(size));
         let mut current = self.backlogs.current.write();
         let grown = replicas.iter().filter_map(|(id, now)| {
@@ -163,12 +151,31 @@ impl Node {
             loaded: grown.reduce(|all, one| [all, one].into_iter().sum()),
             replicated_bytes,
             memory,
-            disk_bytes: (usage.total > 0).then_some(fitting),
+            disk_bytes: Some(size.disk_bytes).filter(|bytes| *bytes < u64::MAX),
             is_disk_full: self.disk.is_full(),
         };
         current.budget.handle_reading(&reading, Instant::now());
         current.replicas = replicas;
         held
+    }
+
+    /// This node's machine now. A size that cannot be measured has no limit.
+    pub fn measure_size(&self, held: BacklogSum, memory: Option<Memory>) -> NodeSize {
+        let usage = self.disk.usage();
+        let payload_files = self
+            .machines()
+            .iter()
+            .map(|one| one.payload_file_bytes())
+            .sum();
+        let fitting = self
+            .config
+            .disk
+            .backlog_bytes_max(&usage, held, payload_files);
+        NodeSize {
+            memory_bytes: memory
+                .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),
+            disk_bytes: if usage.total > 0 { fitting } else { u64::MAX },
+        }
     }
 
     /// This node's machine at the last measurement.

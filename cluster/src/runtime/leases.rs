@@ -10,7 +10,9 @@ use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_base::tick;
 use flotte_cluster_net::Priority;
 use flotte_cluster_raft::{Group, ReadError};
-use flotte_cluster_steps::lease::{LeaseLeader, Renewed, Renewer, Sightings, boot_ns, full_groups};
+use flotte_cluster_steps::lease::{
+    LeaseLeader, Renewed, Renewer, Sightings, Stalls, boot_ns, full_groups,
+};
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Down, RenewRequest, RenewResponse, renew_response};
@@ -23,7 +25,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::incarnation::Incarnation;
-use super::members::catching_up::{LAG_REPORTED_AFTER, behind};
+use super::members::catching_up::{LAG_REPORTED_AFTER, behind, followers};
 use super::members::draining::{Successors, hand_over};
 use super::node::Node;
 use super::status::outages::Outages;
@@ -84,7 +86,7 @@ impl Leases {
         let is_up = || node.meta.read().is_up(incarnation.me);
         // This is false before an incarnation's first lease and during shutdown.
         let is_lost = || node.lease.lost_for_ns().is_some() && !node.leaving.is_cancelled();
-        let mut asked = None;
+        let (mut asked, mut stalls) = (None, Stalls::default());
         loop {
             let GroupStatus {
                 applied, leader, ..
@@ -117,6 +119,7 @@ impl Leases {
                     if can_apply && let Some((to, mut request)) = renewer.poll_request(group.leader(), group.applied(), &unreached) {
                         incarnation.kicks.step(|kicks| kicks.attach_to(&mut request));
                         self.describe(incarnation, &mut request);
+                        request.stalled = stalls.handle(&followers(node), Instant::now());
                         let sent_ns = boot_ns();
                         let call = timeout(node.config.node_down_after, self.call(to, request));
                         calls.push(call.map(move |response| (sent_ns, response.ok().flatten())));

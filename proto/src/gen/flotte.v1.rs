@@ -3797,6 +3797,9 @@ pub struct RenewRequest {
     /// The groups whose replica at this node has not caught up.
     #[prost(uint32, repeated, tag = "51")]
     pub behind: ::prost::alloc::vec::Vec<u32>,
+    /// The replicas of other nodes that have stopped following the groups that this node leads.
+    #[prost(message, repeated, tag = "52")]
+    pub stalled: ::prost::alloc::vec::Vec<LaggingReplica>,
     /// What this node knows about each member. A learner of the meta group names only itself.
     #[prost(message, repeated, tag = "81")]
     pub sightings: ::prost::alloc::vec::Vec<Sighting>,
@@ -3849,7 +3852,7 @@ pub struct Lease {
     /// The members whose disk was full at their last renewal.
     #[prost(uint64, repeated, tag = "50")]
     pub full: ::prost::alloc::vec::Vec<u64>,
-    /// The replicas that had not caught up at the last renewal of their node.
+    /// The replicas that the last renewals reported as behind or stalled.
     #[prost(message, repeated, tag = "51")]
     pub behind: ::prost::alloc::vec::Vec<LaggingReplica>,
     /// What the leader knows about each member. Only voters of the meta group get it.
@@ -4284,6 +4287,9 @@ pub struct GroupSize {
     /// The memory of the retained messages of its device topics.
     #[prost(uint64, tag = "7")]
     pub retained_memory_bytes: u64,
+    /// The memory of all retained messages at the callee.
+    #[prost(uint64, tag = "8")]
+    pub node_retained_bytes: u64,
 }
 /// The state of a group, as far as a CONNECT at another node needs it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,14 +2,16 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use flotte_tests::broker::{binary, fresh_dir};
 use flotte_tests::cluster::wait_node_ready;
 use flotte_tests::run::until_blocking;
-use flotte_tests::{Broker, Client, Version, admin, block_on, publish, subscribe};
+use flotte_tests::{
+    Broker, Client, Launch, Version, Volume, admin, block_on, publish, skip, subscribe,
+};
 
 use super::load::with_large_queues;
 use super::{
@@ -115,9 +117,8 @@ fn lower_limits_are_named_and_drop_nothing() {
     });
 }
 
-/// Each group stores its own copy of a message, so the need is eight times the size of the file.
-#[test]
-fn queues_that_would_exhaust_the_memory_are_refused() {
+/// Each group stores its own copy of a message, so eight groups need eight times the size of this file.
+fn shared_queues() -> PathBuf {
     let source = shaped(1, 1, 1, |launch| launch);
     let source = &source.nodes[0];
     block_on(async {
@@ -126,7 +127,12 @@ fn queues_that_would_exhaust_the_memory_are_refused() {
         }
         publish_numbers(&mut guest(source).await, &"t".repeat(60_000), 0..330).await;
     });
-    let file = backup(source);
+    backup(source)
+}
+
+#[test]
+fn queues_that_would_exhaust_the_memory_are_refused() {
+    let file = shared_queues();
     let small = shaped(1, 8, 1, |launch| {
         launch.env("FLOTTE_LIMITS__MEMORY_HIGH_WATER", "128 MiB")
     });
@@ -137,6 +143,23 @@ fn queues_that_would_exhaust_the_memory_are_refused() {
         &words,
     );
     assert_eq!(held(&small.nodes[0]), Some((0, 0)));
+}
+
+#[test]
+fn queues_that_would_fill_the_disk_are_refused() {
+    let Some(volume) = Volume::mount(200) else {
+        skip!("nothing may be mounted here");
+    };
+    let small = Launch::new("small")
+        .env("FLOTTE_CLUSTER__SESSION_GROUPS", 8)
+        .data_dir(&volume.data())
+        .start();
+    is_refused(
+        &small,
+        &["restore", shared_queues().to_str().expect("text")],
+        &["disk space for queues"],
+    );
+    assert_eq!(held(&small), Some((0, 0)));
 }
 
 const SESSIONS: usize = 12;

@@ -158,3 +158,51 @@ fn a_small_node_does_not_load_a_group_that_has_outgrown_it_while_it_was_away() {
             .contains("stopping the local replica")
     );
 }
+
+#[test]
+fn a_tight_disk_gives_up_a_group_whose_snapshot_it_cannot_take_after_a_stop() {
+    let Some(volume) = Volume::mount(100) else {
+        skip!("nothing may be mounted here");
+    };
+    let mut cluster = start(|launch| launch.data_dir(&volume.data()));
+    cluster.nodes[0].stop();
+    block_on(async {
+        let mut client = publisher(cluster.mqtt(1)).await;
+        for _ in 0..1_500 {
+            client
+                .publish(publish("large").qos1(1).payload(vec![b'x'; 200 << 10]))
+                .await;
+        }
+    });
+    cluster.nodes[0].restart();
+    block_on(wait_replicas(&cluster.nodes[1], 2));
+    cluster.wait_ready();
+}
+
+/// Each node holds three of four groups, which is about 83% of its budget.
+#[test]
+fn the_removal_of_a_dead_member_takes_no_node_above_the_retained_limit() {
+    let nodes = launches(4).into_iter().map(|launch| {
+        with_little_memory(steady(launch))
+            .env("FLOTTE_CLUSTER__SESSION_GROUPS", 4)
+            .device_topics("d/{client}/#")
+            .spawn()
+    });
+    let mut cluster = Cluster {
+        nodes: nodes.collect(),
+    };
+    cluster.wait_ready();
+    block_on(wait_replicas(&cluster.nodes[0], 3));
+    block_on(retain(&cluster.nodes[0], "d", 0..160));
+    cluster.nodes[3].kill9();
+    let (first, dead) = (&cluster.nodes[0], cluster.nodes[3].name());
+    block_on(async {
+        let is_removed =
+            async || (ctl(first.admin(), &["leave", "--force", dead]).1 == Some(0)).then_some(());
+        until(PATIENCE, "the removal", is_removed).await;
+        for node in &cluster.nodes[..3] {
+            wait_too_small(first, node).await;
+        }
+        retain(first, "d", 160..164).await;
+    });
+}

@@ -1,5 +1,5 @@
-//! Works out the memory that the sessions and queues of a backup will take, before a restore changes anything. A node that runs out of
-//! memory while it applies its log does so again at each start.
+//! Works out the memory and the disk space that the sessions and queues of a backup will take, before a restore changes anything.
+//! A node that runs out of memory while it applies its log does so again at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,7 @@ use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupMessage, BackupQueued};
 
 use super::lanes::RestoredLanes;
+use crate::disk_space::BACKLOG_DISK_FACTOR;
 use crate::runtime::members::outgrown_groups::update_sizes;
 use crate::runtime::node::Node;
 
@@ -51,6 +52,7 @@ impl RestoreNeeds {
                     backlog.memory_bytes += BacklogSum::COPY_MEMORY_BYTES;
                     if holders.insert(group) {
                         backlog.memory_bytes += least_memory(message);
+                        backlog.disk_bytes += (message.topic.len() + message.payload.len()) as u64;
                     }
                 }
             }
@@ -58,42 +60,52 @@ impl RestoreNeeds {
         }
     }
 
-    /// See [`Cluster::lacking_memory`](crate::Cluster::lacking_memory).
-    pub(crate) async fn lacking_memory(&self, node: &Node) -> Option<(String, u64, u64)> {
+    /// See [`Cluster::lacking_space`](crate::Cluster::lacking_space).
+    pub(crate) async fn lacking_space(&self, node: &Node) -> Vec<String> {
         let placement = node.meta.read().placement().clone();
         let holders = BTreeSet::from_iter(placement.values().flat_map(|set| set.members.clone()));
         update_sizes(node, holders).await;
+        let mut sizes = node.backlogs.sizes.lock().0.clone();
         // A node that has just started has not noted its own size yet.
-        let own = node
-            .local
-            .memory()
-            .map(|memory| memory.high_water.min(memory.obtainable));
-        let sizes = node.backlogs.sizes.lock().0.clone();
-        let memory_of = |id: NodeId| {
-            if id == node.id {
-                own
-            } else {
-                Some((*sizes.get(&id)?)?.memory_bytes)
-            }
-        };
-        let (id, memory, needed) = self.too_small(&placement, memory_of)?;
-        Some((node.name_of(id), memory, needed))
+        sizes.insert(
+            node.id,
+            Some(node.measure_size(node.backlog(), node.local.memory())),
+        );
+        let size = |id: NodeId| *sizes.get(&id)?;
+        let mut all = Vec::new();
+        if let Some((id, has, needed)) = self.too_small(&placement, Need::memory_bytes, |id| {
+            Some(size(id)?.memory_bytes)
+        }) {
+            let name = node.name_of(id);
+            all.push(format!("{name} may use {has} bytes of memory, and its sessions and queues need {needed}, so it could be killed at every start"));
+        }
+        let disk_of = |id| Some(size(id)?.disk_bytes.saturating_mul(BACKLOG_DISK_FACTOR));
+        if let Some((id, has, needed)) =
+            self.too_small(&placement, |need| need.backlog.disk_bytes, disk_of)
+        {
+            let name = node.name_of(id);
+            all.push(format!(
+                "{name} has {has} bytes of disk space for queues, and they need at least {needed}"
+            ));
+        }
+        all
     }
 
     /// A minority of small nodes is no obstacle, because they give up their replicas.
     fn too_small(
         &self,
         placement: &BTreeMap<GroupId, ReplicaSet>,
-        memory_of: impl Fn(NodeId) -> Option<u64>,
+        need_of: fn(&Need) -> u64,
+        size_of: impl Fn(NodeId) -> Option<u64>,
     ) -> Option<(NodeId, u64, u64)> {
         let lack_of = |id: &NodeId| {
             let held = placement.iter().filter(|(_, set)| set.members.contains(id));
             let needed: u64 = held
                 .filter_map(|(group, _)| self.needs.get(group))
-                .map(Need::memory_bytes)
+                .map(need_of)
                 .sum();
-            let memory = memory_of(*id).filter(|memory| *memory < needed)?;
-            Some((*id, memory, needed))
+            let size = size_of(*id).filter(|size| *size < needed)?;
+            Some((*id, size, needed))
         };
         placement.values().find_map(|set| {
             let majority = set.members.len() / 2 + 1;
@@ -134,7 +146,9 @@ mod tests {
                 members: memories.iter().copied().map(NodeId).collect(),
                 ..ReplicaSet::default()
             };
-            let found = needs.too_small(&[(GroupId(1), set)].into(), |id| Some(id.0));
+            let found = needs.too_small(&[(GroupId(1), set)].into(), Need::memory_bytes, |id| {
+                Some(id.0)
+            });
             assert_eq!(found.is_none(), fits, "{memories:?}");
         }
     }

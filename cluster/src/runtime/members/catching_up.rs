@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_steps::lease::Follower;
 use futures::future::join_all;
 use tracing::info;
 
@@ -82,6 +83,28 @@ pub fn behind(node: &Node, incarnation: &Incarnation) -> Vec<GroupId> {
         .readiness
         .lock()
         .behind(&meta, &incarnation.caught_up.borrow())
+}
+
+/// The other voters of the session groups that this node leads, as far as they are Up.
+pub fn followers(node: &Node) -> Vec<Follower> {
+    let mut all = Vec::new();
+    for group in node.session_groups().iter().filter(|one| one.is_leader()) {
+        let status = group.status();
+        let others = status.voters.iter().filter(|id| **id != node.id);
+        all.extend(others.map(|id| Follower {
+            group: group.id(),
+            node: *id,
+            matched: group.matched(*id).unwrap_or(0),
+            committed: status.committed,
+        }));
+    }
+    let meta = node.meta.read();
+    all.retain(|one| {
+        meta.members()
+            .get(&one.node)
+            .is_some_and(|member| member.up)
+    });
+    all
 }
 
 /// The groups that have lacked a voter since this node came Up, and are getting one.

@@ -14,12 +14,12 @@ use flotte_cluster_steps::clients::outgrown::{has_less_memory, to_give_up};
 use flotte_cluster_steps::membership::Move;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{LoadRequest, Measure};
+use flotte_proto::{LoadRequest, Measure, SizeAsked};
 use futures::future::join_all;
 use tracing::warn;
 
-use super::catching_up::LAG_REPORTED_AFTER;
-use super::unfit_groups::note_outgrown;
+use super::catching_up::{LAG_REPORTED_AFTER, behind};
+use super::unfit_groups::{self, note_outgrown};
 use crate::runtime::devices;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{LogKey, Node};
@@ -31,7 +31,7 @@ const ASK_SELDOM: Duration = Duration::from_secs(60);
 /// After this time, the leases name a node that has come Up and still catches up.
 const LAG_KNOWN_AFTER_MS: u64 = LAG_REPORTED_AFTER.as_millis() as u64 + 1_000;
 
-/// Keeps the sizes of the other voters up to date. Runs until the process ends.
+/// Keeps the sizes of the other voters up to date, and checks the replicas that are behind. Runs until the process ends.
 pub async fn ask_sizes(node: Arc<Node>) {
     let (mut look, mut asked_all) = (tick::interval(ASK_OFTEN), Instant::now());
     loop {
@@ -55,6 +55,46 @@ pub async fn ask_sizes(node: Arc<Node>) {
             peers.retain(|id| !node.backlogs.sizes.lock().0.contains_key(id));
         }
         update_sizes(&node, peers).await;
+        if let Some(incarnation) = node.incarnation() {
+            give_up_lagging(&node, &incarnation).await;
+        }
+    }
+}
+
+/// Gives up replicas that are behind, if the disk cannot hold what they lack. Their local size says nothing about that.
+async fn give_up_lagging(node: &Node, incarnation: &Incarnation) {
+    let mut lagging = BTreeSet::from_iter(behind(node, incarnation));
+    lagging.extend(
+        node.lagging
+            .lock()
+            .iter()
+            .filter(|one| one.node_id == node.id.0)
+            .map(|one| GroupId(one.group)),
+    );
+    if lagging.is_empty() || incarnation.began.elapsed() < LAG_REPORTED_AFTER {
+        return;
+    }
+    let placement = node.meta.read().placement().clone();
+    let (mut used, mut candidates) = (node.backlog().disk_bytes, Vec::new());
+    for id in &lagging & &outvoted_groups(node, Measure::Whole) {
+        if let Some(set) = placement.get(&id).filter(|set| !set.moving)
+            && let Some(size) = unfit_groups::ask_size(node, id, set, SizeAsked::default()).await
+            && let Some(here) = node.replica(id)
+        {
+            let queued = here.machine.backlog().disk_bytes;
+            // The limit already leaves space for the other data of this replica.
+            let other = here.group.live_bytes().saturating_sub(queued);
+            // A snapshot may still hold queues that have drained since. It needs less than half of the space of a live queue.
+            let bytes = size
+                .backlog_bytes
+                .max(size.snapshot_bytes.saturating_sub(other) / 2);
+            used += bytes.saturating_sub(queued);
+            candidates.push((id, bytes));
+        }
+    }
+    let limit = node.backlogs.budget().disk_bytes;
+    for group in to_give_up(candidates, used, limit) {
+        give_up(node, incarnation, group, "disk", used, limit);
     }
 }
 

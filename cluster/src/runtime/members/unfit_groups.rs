@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::Usage;
 use flotte_cluster_state::meta::{Layout, ReplicaSet};
-use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need};
+use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need, has_newcomer};
 use flotte_cluster_steps::clients::outgrown::has_less_memory;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
@@ -92,6 +92,7 @@ pub async fn answer_size(node: &Node, replica: &Replica, asked: SizeAsked) -> Gr
 fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
     let (held, group) = (replica.machine.backlog(), &replica.group);
     let retained_memory_bytes = replica.machine.read().retained_usage().memory;
+    let of_meta = node.meta.read().retained().memory();
     GroupSize {
         memory_bytes: held.memory_bytes,
         least_memory_bytes: held.least_memory_bytes,
@@ -99,6 +100,7 @@ fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
         snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
         usage: Some(replica.machine.users().all().into()),
         retained_memory_bytes,
+        node_retained_bytes: of_meta + devices::usage(node).1,
         memory_limit_bytes: node.backlogs.budget().memory_bytes,
     }
 }
@@ -130,7 +132,10 @@ pub async fn judge_moves(node: Arc<Node>) {
                 None => judge(&node, *id, assigned).await,
             };
             let mut verdicts = node.verdicts.all.lock();
+            let since = |one: Option<&Verdict>| one.and_then(|one| one.unfit_since);
             match verdict {
+                // Another task has given the replica up meanwhile.
+                _ if since(verdicts.get(id)) != since(known.as_ref()) => None,
                 Some(verdict) => verdicts.insert(*id, verdict),
                 None => verdicts.remove(id),
             };
@@ -262,6 +267,7 @@ fn cause(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Cause {
             .into_iter()
             .any(|measure| sizes.outvoting(other, &[node.id], measure).is_some())
     });
+    let now_ms = node.meta.time().now_ms();
     let meta = node.meta.read();
     let size = Layout::new(meta.members()).size(meta.settings().replication_factor as usize);
     match Cause::of(assigned, meta.members(), size) {
@@ -269,6 +275,7 @@ fn cause(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Cause {
         Cause::Order if is_given_up && Cause::of(assigned, meta.members(), 2) != Cause::Order => {
             Cause::Repair
         }
+        Cause::Order if has_newcomer(node.id, assigned, meta.members(), now_ms) => Cause::Repair,
         cause => cause,
     }
 }
@@ -284,7 +291,7 @@ fn unfit_for(node: &Node, id: GroupId) -> Vec<NodeId> {
 }
 
 /// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
-async fn ask_size(
+pub async fn ask_size(
     node: &Node,
     id: GroupId,
     assigned: &ReplicaSet,
@@ -311,7 +318,10 @@ async fn ask_size(
         Ok(Body::SessionsResponse(response)) => response.size,
         _ => None,
     });
-    sizes.max_by_key(|size| size.snapshot_bytes)
+    sizes.reduce(|one, other| GroupSize {
+        node_retained_bytes: one.node_retained_bytes.max(other.node_retained_bytes),
+        ..std::cmp::max_by_key(one, other, |size| size.snapshot_bytes)
+    })
 }
 
 /// Returns `None` once the verdict is no longer needed.

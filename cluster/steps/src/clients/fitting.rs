@@ -14,6 +14,8 @@ use super::budget::Memory;
 const SESSION_BYTES: u64 = 1 << 10;
 /// A group of this size always fits. Otherwise a full node could not take part in a new cluster.
 pub(super) const SMALL_BYTES: u64 = 256 << 10;
+/// How long a member counts as new.
+const NEWCOMER_MS: u64 = 30_000;
 
 /// Why a group moves. That decides how much of its capacity a node gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +78,24 @@ impl Cause {
             Cause::Repair
         }
     }
+}
+
+/// Tells whether a member that has just arrived, later than `me`, could succeed a removed holder. A node that replaces itself
+/// removes its old member before it is Up. That must not send the group to a node which is nearly full.
+pub fn has_newcomer(
+    me: NodeId,
+    assigned: &ReplicaSet,
+    members: &BTreeMap<NodeId, Member>,
+    now_ms: u64,
+) -> bool {
+    let own_ms = members.get(&me).map_or(0, |one| one.since_ms);
+    let after_ms = own_ms.max(now_ms.saturating_sub(NEWCOMER_MS));
+    let mut holders = assigned.former.iter().chain(&assigned.members);
+    let is_able = |one: &Member| (one.up || one.incarnation == 0) && !one.leaving && !one.draining;
+    holders.any(|id| !members.contains_key(id))
+        && members
+            .iter()
+            .any(|(id, one)| !assigned.names(*id) && is_able(one) && one.since_ms > after_ms)
 }
 
 impl Need {
@@ -154,10 +174,15 @@ impl Capacity {
         self
     }
 
-    /// The holders may be above their limits, so a similar node needs only the memory itself.
+    /// The holders may be above their limits, so a similar node needs only the memory itself for queues. Retained messages do not
+    /// drain, so it exceeds their budget only as far as a holder does. The margin covers measurements at different moments.
     fn for_order(mut self, size: &GroupSize) -> Self {
         if !self.is_much_smaller(size) {
-            (self.limits, self.retained_budget) = (Limits::NONE, u64::MAX);
+            let of_holder = size
+                .node_retained_bytes
+                .saturating_add(size.node_retained_bytes / 64);
+            self.limits = Limits::NONE;
+            self.retained_budget = self.retained_budget.max(of_holder);
         }
         self
     }
@@ -333,6 +358,26 @@ mod tests {
     }
 
     #[test]
+    fn only_a_recent_member_outside_the_group_is_a_newcomer() {
+        let member = |since_ms| {
+            (
+                NodeId(since_ms),
+                Member {
+                    since_ms,
+                    ..Member::default()
+                },
+            )
+        };
+        let members = [1, 2, 3].map(member).into();
+        let assigned = ReplicaSet {
+            members: vec![NodeId(3), NodeId(9)],
+            ..ReplicaSet::default()
+        };
+        let has = |me, now_ms| has_newcomer(NodeId(me), &assigned, &members, now_ms);
+        assert!(has(1, 3) && !has(2, 3) && !has(1, 2 + NEWCOMER_MS));
+    }
+
+    #[test]
     fn device_topics_count_against_the_memory_and_the_retained_limit() {
         let devices = |mib: u64| GroupSize {
             retained_memory_bytes: mib * MIB,
@@ -345,6 +390,13 @@ mod tests {
         let lacks = |cause, mib| lacking(holding.for_move(cause, &devices(mib)), devices(mib));
         assert_eq!([3, 7].map(|mib| lacks(Cause::Evening, mib)), [0, 2]);
         assert_eq!(lacks(Cause::Repair, 3), 2);
-        assert_eq!([7, 80].map(|mib| lacks(Cause::Order, mib)), [0, 8]);
+        assert_eq!([3, 7].map(|mib| lacks(Cause::Order, mib)), [0, 2]);
+
+        let of_full_holder = |mib| GroupSize {
+            node_retained_bytes: (19 + mib) * MIB,
+            ..devices(mib)
+        };
+        let lacks = |size| lacking(holding.for_move(Cause::Order, &size), size);
+        assert_eq!([7, 80].map(of_full_holder).map(lacks), [0, 8]);
     }
 }

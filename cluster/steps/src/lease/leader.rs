@@ -23,8 +23,8 @@ pub struct LeaseLeader<T> {
     declared: BTreeSet<(NodeRef, NodeRef)>,
     /// The members whose disk was full at their last renewal. A node that is Down stays here: a full disk may be the cause.
     full: BTreeSet<NodeId>,
-    /// The replicas that had not caught up at the last renewal of their node.
-    behind: Vec<LaggingReplica>,
+    /// The replicas that each node reported as behind or stalled in its last renewal.
+    behind: Vec<(NodeId, LaggingReplica)>,
     /// This node had an Up incarnation at the last tick.
     is_up: bool,
     /// How often to call [`Self::handle_tick`].
@@ -80,7 +80,7 @@ impl<T> LeaseLeader<T> {
         self.declared.retain(|(_, target)| meta.is_up(*target));
         self.full.retain(|id| meta.members().contains_key(id));
         self.behind
-            .retain(|one| up.iter().any(|up| up.node.node.0 == one.node_id));
+            .retain(|(reporter, _)| up.iter().any(|up| up.node.node == *reporter));
         self.table.handle_members(&up, meta.index(), now_ns);
         self.table.handle_expelled(&expelled);
     }
@@ -89,13 +89,13 @@ impl<T> LeaseLeader<T> {
         self.relay.take(&mut request);
         let node = NodeRef::new(request.node_id, request.incarnation);
         let node_id = request.node_id;
-        self.behind.retain(|one| one.node_id != node_id);
-        self.behind.extend(
-            request
-                .behind
-                .iter()
-                .map(|&group| LaggingReplica { node_id, group }),
-        );
+        self.behind.retain(|(reporter, _)| *reporter != node.node);
+        let own = request
+            .behind
+            .iter()
+            .map(|&group| LaggingReplica { node_id, group });
+        let reported = own.chain(request.stalled.drain(..));
+        self.behind.extend(reported.map(|one| (node.node, one)));
         if request.full {
             self.full.insert(node.node);
         } else {
@@ -171,7 +171,7 @@ impl<T> LeaseLeader<T> {
                     lowest_applied,
                     kicks: self.relay.for_node(node),
                     kicked: self.relay.kicked(),
-                    behind: self.behind.clone(),
+                    behind: self.behind.iter().map(|(_, one)| *one).collect(),
                     full: self.full.iter().map(|id| id.0).collect(),
                     sightings: Vec::new(),
                 }),

@@ -7,6 +7,7 @@ mod leader;
 mod relay;
 mod renewer;
 mod sightings;
+mod stalls;
 mod table;
 
 pub use clock::{Lease, expires_at_ms};
@@ -15,3 +16,4 @@ pub use full_disks::full_groups;
 pub use leader::LeaseLeader;
 pub use renewer::{Renewed, Renewer};
 pub use sightings::Sightings;
+pub use stalls::{Follower, Stalls};

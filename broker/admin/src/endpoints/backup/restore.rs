@@ -237,7 +237,7 @@ async fn receive(
     stored.await.map_err(|_| Error::NotServing)?
 }
 
-/// Describes all limits that the backup exceeds: those of keys, and those that follow from the memory.
+/// Describes all limits that the backup exceeds: those of keys, and those that follow from the machines.
 async fn all_exceeded(backup: &Contents, needs: RestoreNeeds, context: &Context) -> Vec<String> {
     let (config, storage) = (
         &context.shared.config,
@@ -246,9 +246,7 @@ async fn all_exceeded(backup: &Contents, needs: RestoreNeeds, context: &Context)
     let mut all = exceeded(backup, config);
     all.extend(exceeded_budget(backup, context));
     all.extend(exceeded_sessions(backup, config, storage));
-    if let Some((name, memory, needed)) = context.shared.cluster().lacking_memory(needs).await {
-        all.push(format!("{name} may use {memory} bytes of memory, and its sessions and queues need {needed}, so it could be killed at every start"));
-    }
+    all.extend(context.shared.cluster().lacking_space(needs).await);
     all
 }
 
