@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{OutboxMessage, ReturnedMessage, ReturnedMessages};
 use prost::Message;
@@ -57,6 +58,21 @@ impl Held {
             until_ms: now_ms.saturating_add(UNHEARD_MS),
             returned: false,
         }
+    }
+
+    /// The epoch whose report is still awaited, and the state time since when. Below level 10, each call starts the wait again.
+    fn awaited(self, now_ms: u64, level: FeatureLevel) -> Option<(u64, u64)> {
+        let epoch = self.unheard?;
+        if level < FeatureLevel::BOUNDED_REPORTS {
+            return Some((epoch, now_ms));
+        }
+        let held_ms = if self.returned {
+            RETURNED_MS
+        } else {
+            UNHEARD_MS
+        };
+        let since_ms = self.until_ms.saturating_sub(held_ms);
+        (now_ms.saturating_sub(since_ms) < UNHEARD_MS).then_some((epoch, since_ms))
     }
 }
 
@@ -163,6 +179,7 @@ impl Outbox {
         &mut self,
         client: &Bytes,
         now_ms: u64,
+        level: FeatureLevel,
         budget: &mut usize,
     ) -> Option<ReturnedMessages> {
         if self.entries.is_empty() {
@@ -170,12 +187,14 @@ impl Outbox {
         }
         for key in self.keys_of(client) {
             if let Some(entry) = self.entries.get_mut(&key) {
-                let unheard = entry.held.and_then(|held| held.unheard);
+                let awaited = entry.held.and_then(|held| held.awaited(now_ms, level));
+                let (unheard, since_ms) = awaited.unzip();
+                let since_ms = since_ms.unwrap_or(now_ms);
                 entry.held = match is_large(&entry.message) {
-                    true => unheard.map(|epoch| Held::unheard(epoch, now_ms)),
+                    true => unheard.map(|epoch| Held::unheard(epoch, since_ms)),
                     false => Some(Held {
                         unheard,
-                        until_ms: now_ms.saturating_add(RETURNED_MS),
+                        until_ms: since_ms.saturating_add(RETURNED_MS),
                         returned: true,
                     }),
                 };
@@ -234,13 +253,20 @@ impl Outbox {
     }
 
     /// Hands a client's pending messages back to the leader when the client's node is gone. Returns `true` if there were any.
-    pub(super) fn leave_to_leader(&mut self, client: &Bytes, now_ms: u64) -> bool {
+    pub(super) fn leave_to_leader(
+        &mut self,
+        client: &Bytes,
+        now_ms: u64,
+        level: FeatureLevel,
+    ) -> bool {
         let mut found = false;
         for key in self.keys_of(client) {
             if let Some(entry) = self.entries.get_mut(&key)
                 && let Some(held) = entry.held.filter(|held| held.returned)
             {
-                entry.held = held.unheard.map(|epoch| Held::unheard(epoch, now_ms));
+                entry.held = held
+                    .awaited(now_ms, level)
+                    .map(|(epoch, since_ms)| Held::unheard(epoch, since_ms));
                 found = true;
             }
         }
@@ -275,4 +301,30 @@ impl Outbox {
 /// Tells whether the message is so large that it arrived in parts.
 fn is_large(message: &OutboxMessage) -> bool {
     message.properties.len() + message.payload.len() > PART_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reconnects_do_not_prolong_the_wait_for_a_report() {
+        for (level, waits_on) in [
+            (FeatureLevel::ZONES, true),
+            (FeatureLevel::BOUNDED_REPORTS, false),
+        ] {
+            let (mut outbox, client) = (Outbox::default(), Bytes::from("c"));
+            outbox.push(OutboxEntry {
+                client: client.clone(),
+                message: OutboxMessage::default(),
+                held: Some(Held::unheard(1, 0)),
+            });
+            let waits = [0, 1_000, 2_000].map(|now_ms| {
+                let page = outbox.leave_to_opener(&client, now_ms, level, &mut 100);
+                outbox.leave_to_leader(&client, now_ms + 500, level);
+                page.expect("the will").messages[0].waits
+            });
+            assert_eq!(waits, [true, true, waits_on]);
+        }
+    }
 }

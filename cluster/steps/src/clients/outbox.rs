@@ -66,9 +66,22 @@ impl OutboxFirst {
         }
     }
 
-    pub fn handle_page(&mut self, page: ReturnedMessages, now: Instant) -> Order {
+    pub fn handle_page(&mut self, mut page: ReturnedMessages, now: Instant) -> Order {
         if page.elsewhere {
             return Order::Finish(Err(Refused::Overtaken));
+        }
+        // The leader publishes a large message only after the earlier ones, so those must not wait for it.
+        let large = page.messages.iter().position(|one| one.message.is_none());
+        let awaits_owner = page
+            .messages
+            .iter()
+            .any(|one| one.waits && one.message.is_some());
+        if let Some(at @ 1..) = large
+            && self.pause.is_some()
+            && !awaits_owner
+        {
+            page.messages.truncate(at);
+            page.more = true;
         }
         if page.messages.iter().any(|message| message.waits) {
             let Some(pause) = self.pause else {

@@ -106,6 +106,31 @@ fn wills_are_published_page_by_page_until_the_client_moves() {
 }
 
 #[test]
+fn messages_before_a_large_one_do_not_wait_for_it_but_later_ones_do() {
+    let now = Instant::now();
+    let from = |first: u64| {
+        let mut all = ReturnedMessages::default();
+        for key in first..=5 {
+            let mut one = page(key, key == 4, false).messages.remove(0);
+            one.message.take_if(|_| key == 4);
+            all.messages.push(one);
+        }
+        all
+    };
+    let mut outbox = OutboxFirst::new(GroupId(1), "c".into(), 7, now);
+    assert!(matches!(
+        outbox.handle_page(from(3), now),
+        Order::AwaitKick(_)
+    ));
+    outbox.handle_kick(None, now);
+    assert!(matches!(outbox.handle_page(from(3), now), Order::Publish(key, ..) if key.key == 3));
+    assert!(matches!(outbox.handle_routed(now), Order::Ask(_, take) if take.after == 3));
+    assert!(matches!(outbox.handle_page(from(4), now), Order::Ask(_, take) if take.after == 3));
+    assert!(matches!(outbox.handle_page(from(5), now), Order::Publish(key, ..) if key.key == 5));
+    assert_eq!(outbox.handle_routed(now), Order::Finish(Ok(())));
+}
+
+#[test]
 fn a_will_waits_for_the_previous_owner_until_it_is_gone_or_late() {
     let now = Instant::now();
     for (answer, waited_s, is_over) in [

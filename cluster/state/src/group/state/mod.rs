@@ -293,7 +293,9 @@ impl GroupState {
         if self.clients.get(id).is_none_or(|c| c.epoch != epoch) {
             return;
         }
-        effects.fired |= self.outbox.leave_to_leader(id, self.time_ms);
+        effects.fired |= self
+            .outbox
+            .leave_to_leader(id, self.time_ms, self.sessions.level);
         let Some(mut client) = self.remove(id) else {
             return;
         };

@@ -63,7 +63,9 @@ impl GroupState {
         }
         if open.outbox_first {
             let (client, now) = (&open.client, self.time_ms);
-            reply.outbox = self.outbox.leave_to_opener(client, now, budget);
+            reply.outbox = self
+                .outbox
+                .leave_to_opener(client, now, self.sessions.level, budget);
         }
         if let (Some(limits), true, None) = (open.queue, open.expiry_s > 0, client.session) {
             client.session = Some(self.sessions.begin(&open.client, client.epoch, limits));
