@@ -148,7 +148,12 @@ fn a_small_node_gives_up_device_topics_and_none_is_refused() {
 fn a_small_node_does_not_load_a_group_that_has_outgrown_it_while_it_was_away() {
     let mut cluster = start(with_little_memory);
     cluster.nodes[0].stop();
-    block_on(retain(&cluster.nodes[1], "d", 0..160));
+    block_on(retain(&cluster.nodes[1], "d", 0..320));
+    let status = admin::json(cluster.nodes[1].admin(), "/api/v1/status").expect("a status");
+    assert!(
+        !status["problems"].to_string().contains("retained"),
+        "{status}"
+    );
     cluster.nodes[0].restart();
     block_on(wait_replicas(&cluster.nodes[1], 2));
     cluster.nodes[0].wait_logged("has outgrown the memory");

@@ -123,11 +123,11 @@ fn of_retained(shared: &Shared, status: &Status) -> [LimitUse; 3] {
              `flotte ctl retained delete`, or raise the key"
         ),
     };
-    let (node, budget) = status.retained_budget.clone().unwrap_or_default();
+    let (node, used, budget) = status.retained_budget.clone().unwrap_or_default();
     [
         LimitUse {
             name: "retained_memory",
-            used: status.retained_memory,
+            used,
             max: Some(budget),
             sentence: format!(
                 "retained messages take {{}} of the {} MiB that `limits.memory_high_water` of {node} leaves them, and those that do not \

@@ -104,7 +104,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_retained_messages", "Retained messages in the cluster"),
     ("flotte_retained_bytes", "Bytes of topics, properties and payloads of retained messages"),
     ("flotte_retained_memory_bytes", "Estimated memory that the retained messages take on each node"),
-    ("flotte_retained_memory_limit_bytes", "Memory that the smallest node has for retained messages; 0 without a limit"),
+    ("flotte_retained_memory_limit_bytes", "Memory that the fullest node has for retained messages; 0 without a limit"),
     ("flotte_memory_limit_bytes", "Memory of the cgroup or machine; 0 if it is unknown"),
     ("flotte_memory_high_water_bytes", "The high-water mark of memory that is in force; 0 without one"),
     ("flotte_retained_coming_messages", "Large retained messages that are partly received"),

@@ -144,7 +144,7 @@ impl Retaining {
         let added = size
             .memory
             .saturating_sub(former.map_or(0, |former| former.memory()));
-        let memory_max = usages.memory_max(GroupId::META, &meta);
+        let memory_max = usages.memory_max(GroupId::META, &meta, self.node.meta.time().now_ms());
         let has_memory = added == 0
             || memory_max.is_none_or(|max| own.memory() + added <= max)
             || meta.is_update(&topic, size.bytes, self.node.config.retained);
@@ -185,7 +185,7 @@ impl Retaining {
             assembled: None,
             time_ms,
             others: Some(usages.besides(group, &meta)),
-            memory_max: usages.memory_max(group, &meta),
+            memory_max: usages.memory_max(group, &meta, time_ms),
         };
         let mut reservation = Reservation {
             node: Arc::clone(&node),

@@ -131,8 +131,8 @@ pub struct Status {
     pub retained_coming: (usize, u64),
     /// The estimated memory of the retained messages.
     pub retained_memory: u64,
-    /// The name of the member with the least memory for retained messages, and that memory.
-    pub retained_budget: Option<(String, u64)>,
+    /// The member that is nearest to its budget for retained messages: its name, the memory that counts, and the budget.
+    pub retained_budget: Option<(String, u64, u64)>,
     /// The backlog of each link.
     pub links: Vec<(NodeId, Queued)>,
     /// The bytes of partly received large messages, by sending node.

@@ -31,6 +31,11 @@ impl Reporter {
         let (devices, devices_memory) = devices::usage(node);
         let voters = self.voters();
         let meta = node.meta.read();
+        let retained_budget = node
+            .devices
+            .usages
+            .lock()
+            .fullest(&meta, node.meta.time().now_ms());
         let (to_nodes, to_members) = meta.routes().counts();
         let moving = meta.placement().iter().filter(|(_, one)| one.moving);
         let mut status = Status {
@@ -57,9 +62,7 @@ impl Reporter {
             ),
             retained_coming: meta.assembling(),
             retained_memory: meta.retained().memory() + devices_memory,
-            retained_budget: meta
-                .retained_budget()
-                .map(|budget| (meta.name_of(budget.node), budget.bytes)),
+            retained_budget,
             feature_level: meta.feature_level(),
             disk: node.disk.usage(),
             disk_full: node.disk.is_full(),

@@ -2,6 +2,7 @@
 //! proposer knows of the others, with its own messages in flight. Nodes that retain at the same moment may exceed a limit by what
 //! they have not heard of each other.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
@@ -12,6 +13,8 @@ use crate::clients::outgrown::{has_less_memory, is_larger};
 
 /// How far a small node may exceed its budget. Messages keep coming while it gives up a replica.
 const GRACE_BYTES_MAX: u64 = 32 << 20;
+/// How long a small node that has come Up may take to give up what has outgrown it meanwhile.
+const RETURN_MS: u64 = 5_000;
 
 /// What this node knows of each session group.
 #[derive(Debug, Default)]
@@ -106,7 +109,7 @@ impl Usages {
     }
 
     /// The memory that `group` may take: the least that any of its nodes has left beside its other replicas. `None` without a limit.
-    pub fn memory_max(&self, group: GroupId, meta: &MetaState) -> Option<u64> {
+    pub fn memory_max(&self, group: GroupId, meta: &MetaState, now_ms: u64) -> Option<u64> {
         let left = |node: &NodeId| {
             let headroom = meta.members().get(node)?.retained_budget;
             let others = meta.placement().iter();
@@ -117,7 +120,7 @@ impl Usages {
                 .sum();
             (headroom > 0).then(|| {
                 headroom
-                    .saturating_add(self.grace(*node, headroom, meta))
+                    .saturating_add(self.grace(*node, headroom, meta, now_ms))
                     .saturating_sub(used)
             })
         };
@@ -127,8 +130,26 @@ impl Usages {
         Some(budget_of(set, left)?.saturating_sub(meta.retained().memory()))
     }
 
-    /// What a node may hold beyond its `budget`: no more than it can give up.
-    fn grace(&self, node: NodeId, budget: u64, meta: &MetaState) -> u64 {
+    /// The member that is nearest to its budget: its name, the memory that counts against the budget, and the budget.
+    pub fn fullest(&self, meta: &MetaState, now_ms: u64) -> Option<(String, u64, u64)> {
+        let known = meta
+            .members()
+            .iter()
+            .filter(|(_, one)| one.retained_budget > 0);
+        let all = known.map(|(node, one)| {
+            let held = meta.placement().iter().filter(|(_, set)| stays(set, node));
+            let of_devices: u64 = held
+                .filter_map(|(id, _)| Some(self.0.get(id)?.latest.memory))
+                .sum();
+            let grace = self.grace(*node, one.retained_budget, meta, now_ms);
+            let used = meta.retained().memory() + of_devices.saturating_sub(grace);
+            (one.name.clone(), used, one.retained_budget)
+        });
+        all.min_by_key(|(_, used, budget)| (Reverse(used.saturating_mul(1_000) / budget), *budget))
+    }
+
+    /// What a node may hold beyond its `budget`: no more than it can give up. One that is away gives it up before it loads it.
+    fn grace(&self, node: NodeId, budget: u64, meta: &MetaState, now_ms: u64) -> u64 {
         if !meta
             .members()
             .values()
@@ -143,7 +164,15 @@ impl Usages {
         let bytes: u64 = outvoted
             .filter_map(|(id, _)| Some(self.0.get(id)?.expected().memory))
             .sum();
-        bytes.min(budget).min(GRACE_BYTES_MAX)
+        let is_away = meta
+            .members()
+            .get(&node)
+            .is_some_and(|one| !one.up || now_ms < one.since_ms + RETURN_MS);
+        if is_away {
+            bytes
+        } else {
+            bytes.min(budget).min(GRACE_BYTES_MAX)
+        }
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn record(shared: &Shared) {
     let budget = status
         .retained_budget
         .as_ref()
-        .map_or(0, |(_, bytes)| *bytes);
+        .map_or(0, |(.., bytes)| *bytes);
     gauge!("flotte_retained_memory_bytes").set(status.retained_memory as f64);
     gauge!("flotte_retained_memory_limit_bytes").set(budget as f64);
     gauge!("flotte_bans").set(shared.cluster().ban_count() as f64);
