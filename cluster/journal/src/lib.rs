@@ -13,11 +13,11 @@
 //! - Segments are preallocated. The next segment is prepared while the active segment is written.
 //! - A segment is dropped when neither it nor an older segment holds a live entry. Its current votes and purge boundaries are first
 //!   copied to the active segment.
-//! - The name of an empty file (`*.floor`) stores the last record that was durable when the journal was last opened or dropped
-//!   segments. Recovery uses it to detect that the end of the journal is lost.
+//! - The names of two empty files store its bounds. Recovery uses them to detect that the beginning or the end is lost.
 //! - Part of each segment is reserved for votes, truncations and purges. On a full disk appends are rejected, but purges still
 //!   work.
 
+mod bounds;
 mod control;
 mod disk;
 mod error;
@@ -88,6 +88,8 @@ pub struct JournalConfig {
     pub queue_bytes_max: usize,
     /// A new segment is allocated only if this many bytes stay free on the disk.
     pub min_free_bytes: u64,
+    /// A value that [`Journal::synced`] once had. A journal that ends before it is corrupt, not torn.
+    pub synced_min: u64,
 }
 
 impl Default for JournalConfig {
@@ -98,6 +100,7 @@ impl Default for JournalConfig {
             queue_max: 16 * 1024,
             queue_bytes_max: 64 << 20,
             min_free_bytes: 16 << 20,
+            synced_min: 0,
         }
     }
 }

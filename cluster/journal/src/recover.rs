@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::bounds::Bounds;
 use super::disk::{Disk, DiskFile};
 use super::format::{
     self, BadHeader, Kind, RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentHeader, VERSION,
@@ -14,9 +15,7 @@ use super::index::{Index, Place};
 use super::lookup::OnDisk;
 use super::position::{HardState, Position};
 use super::queue::{Segment, Shared};
-use super::spare::{
-    FRESH, RECYCLED, SegmentAllocator, Spares, floor_sequence, segment_name, segment_number,
-};
+use super::spare::{FRESH, RECYCLED, SegmentAllocator, Spares, segment_name, segment_number};
 use super::writer::Writer;
 use super::{GroupId, JournalConfig, JournalError, LogPosition};
 
@@ -52,20 +51,26 @@ struct Replay {
 struct Leftovers {
     /// There is a file to recycle.
     recycled: bool,
-    /// The sequence in the name of the floor file, if that file exists.
-    floor: Option<u64>,
+    bounds: Bounds,
 }
 
 pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened, JournalError> {
     let tidied = tidy(&*disk, config.segment_bytes);
-    let leftovers = tidied.map_err(|error| JournalError::open("tidy", &error))?;
+    let Leftovers {
+        recycled,
+        mut bounds,
+    } = tidied.map_err(|error| JournalError::open("tidy", &error))?;
     let mut found = find(&*disk)?;
     let blanks = split_blanks(&mut found)?;
+    let first = found.first().map_or(1, |segment| segment.number);
+    if let Some(needed) = bounds.first_segment().filter(|needed| *needed < first) {
+        return Err(damaged(needed, 0, "the segment is missing"));
+    }
     let mut replay = Replay {
         index: Index::new(config.cache_bytes),
         hard_state: BTreeMap::new(),
         expected: found.first().and_then(|segment| segment.start).unwrap_or(1),
-        floor: leftovers.floor.unwrap_or(0),
+        floor: bounds.floor().max(config.synced_min),
     };
     for next in 1..found.len() {
         found[next - 1].end = replay.sealed(&found[next - 1], found[next].start.unwrap_or(0))?;
@@ -88,10 +93,10 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
             "truncated the journal's torn tail (an incomplete write)"
         );
     }
-    let mut allocator = SegmentAllocator::new(disk, &config, leftovers.recycled, leftovers.floor);
-    allocator
-        .raise_floor(replay.expected - 1)
+    bounds
+        .raise(&*disk, replay.expected - 1, first)
         .map_err(|error| JournalError::open("raise the floor", &error))?;
+    let mut allocator = SegmentAllocator::new(disk, &config, recycled, bounds);
     for blank in blanks.into_iter().rev() {
         allocator.discard(Arc::new(blank.into_segment()));
     }
@@ -117,19 +122,19 @@ pub(super) fn open(disk: Arc<dyn Disk>, config: JournalConfig) -> Result<Opened,
     Ok(Opened { shared, writer })
 }
 
-/// Removes unfinished temporary files, and looks for the recyclable file and the floor file.
+/// Removes unfinished temporary files, and looks for the recyclable file and the bounds.
 fn tidy(disk: &dyn Disk, segment_bytes: u64) -> std::io::Result<Leftovers> {
     let mut leftovers = Leftovers {
         recycled: false,
-        floor: None,
+        bounds: Bounds::default(),
     };
     for name in disk.list()? {
         if name == RECYCLED && disk.open(RECYCLED)?.len()? == segment_bytes {
             leftovers.recycled = true;
         } else if name == FRESH || name == RECYCLED {
             disk.remove(&name)?;
-        } else if let Some(floor) = floor_sequence(&name) {
-            leftovers.floor = leftovers.floor.max(Some(floor));
+        } else {
+            leftovers.bounds.handle_name(&name);
         }
     }
     disk.sync_dir()?;

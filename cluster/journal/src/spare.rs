@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
+use super::bounds::Bounds;
 use super::disk::{Disk, DiskFile, write_all_at};
 use super::error::is_full;
 use super::format::{RECORD_HEADER, SEGMENT_HEADER, SegmentHeader};
@@ -52,18 +53,6 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Name of the floor file, which records that all records up to `sequence` were durable.
-pub(super) fn floor_name(sequence: u64) -> String {
-    format!("{sequence:016x}.floor")
-}
-
-pub(super) fn floor_sequence(name: &str) -> Option<u64> {
-    let digits = name
-        .strip_suffix(".floor")
-        .filter(|digits| digits.len() == 16)?;
-    u64::from_str_radix(digits, 16).ok()
-}
-
 /// The numbers of the last segments whose files are durably made and discarded.
 #[derive(Default)]
 pub(super) struct FileRange {
@@ -78,8 +67,7 @@ pub(super) struct SegmentAllocator {
     min_free_bytes: u64,
     /// `RECYCLED` exists and has the length of a segment.
     recycled: bool,
-    /// The sequence in the name of the floor file. `None` if the file does not exist yet.
-    floor: Option<u64>,
+    bounds: Bounds,
     /// An error from discarding a segment. The next `make` returns it.
     failed: Option<JournalError>,
     /// A suspect file was removed instead of recycled. The next one may take its space, however little is free.
@@ -92,14 +80,14 @@ impl SegmentAllocator {
         disk: Arc<dyn Disk>,
         config: &JournalConfig,
         recycled: bool,
-        floor: Option<u64>,
+        bounds: Bounds,
     ) -> Self {
         Self {
             disk,
             segment_bytes: config.segment_bytes,
             min_free_bytes: config.min_free_bytes,
             recycled,
-            floor,
+            bounds,
             failed: None,
             has_credit: false,
             files: Arc::default(),
@@ -206,23 +194,11 @@ impl SegmentAllocator {
         }
     }
 
-    /// Stores that all records up to `sequence` are durable. Without the floor, records lost from the end after older segments
-    /// were dropped would look as if they had never been written.
-    pub(super) fn raise_floor(&mut self, sequence: u64) -> std::io::Result<()> {
-        match self.floor {
-            Some(floor) if floor >= sequence => return Ok(()),
-            Some(floor) => self
-                .disk
-                .rename(&floor_name(floor), &floor_name(sequence))?,
-            None => drop(self.disk.create(&floor_name(sequence))?),
-        }
-        self.floor = Some(sequence);
-        self.disk.sync_dir()
-    }
-
     /// Raises the floor to the durable sequence `floor`, then discards the unused segments.
     fn discard_all(&mut self, segments: Vec<Arc<Segment>>, floor: u64) {
-        if let Err(error) = self.raise_floor(floor) {
+        if let Some(last) = segments.iter().map(|one| one.number).max()
+            && let Err(error) = self.bounds.raise(&*self.disk, floor, last + 1)
+        {
             self.failed = Some(JournalError::dead("raise the floor", &error));
         }
         for segment in segments {

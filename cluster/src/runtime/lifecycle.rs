@@ -48,7 +48,7 @@ use super::proposals::ToLeader;
 use super::quarantine::observations::{save_observations, sync_observations};
 use super::quarantine::probes::guard_fork;
 use super::route_sweep::sweep_routes;
-use super::scrub::run_scrubs;
+use super::scrub::{finish_repairs, run_scrubs};
 use super::status::comparisons::Comparer;
 use super::status::outages::Outages;
 use super::status::quorums::probe_quorums;
@@ -419,6 +419,7 @@ impl Runtime {
             }
         }
         self.node.lease.retire();
+        finish_repairs(&self.node).await;
         self.stop().await;
         false
     }

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use flotte_cluster_base::scrub::report;
 use flotte_cluster_base::task::in_background;
+use flotte_cluster_base::tick;
 use metrics::gauge;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{error, info};
 
 use super::node::Node;
 
@@ -19,6 +20,8 @@ use super::node::Node;
 const BYTES_PER_INTERVAL: u64 = 32 << 20;
 /// However often scrubs are requested, a pause is this many times as long as the scrub before it.
 const PAUSE_FACTOR: u32 = 10;
+/// How long repairs may delay a stop.
+const FINISH_MAX: Duration = Duration::from_secs(10);
 
 /// Lets an operator start a scrub.
 #[derive(Debug, Default)]
@@ -79,6 +82,23 @@ async fn scrub<E: Display + Send + 'static>(
         .unwrap_or(Ok(0));
     scrubs.has_found.fetch_or(read.is_err(), Ordering::Relaxed);
     read.inspect_err(|error| report(error)).unwrap_or(0)
+}
+
+/// Replaces the files that are known to be damaged before the node stops. Its next start could not do that.
+pub async fn finish_repairs(node: &Node) {
+    let mut repairs = Repairs {
+        is_damaged: node.disk.is_damaged.load(Ordering::Relaxed),
+    };
+    let finished = async {
+        repairs.advance(node).await;
+        while repairs.is_damaged {
+            tick::pause(tick::TICK).await;
+            repairs.advance(node).await;
+        }
+    };
+    if timeout(FINISH_MAX, finished).await.is_err() {
+        error!("the node stops with a damaged file, so its next start is in quarantine");
+    }
 }
 
 #[derive(Default)]

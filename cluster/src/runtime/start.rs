@@ -66,8 +66,9 @@ pub async fn start(
 ) -> Result<Arc<Runtime>, StartError> {
     let (store, recovery_failure) = open_store(&config).await.map_err(quarantine_if_damaged)?;
     let fork = check_quarantine(&config)?;
-    let Replicas { journal, snapshots } = open_replicas(&config).map_err(quarantine_if_damaged)?;
     let (id, observed) = (store.node_id()?, Observed::read(&config.data_dir));
+    let Replicas { journal, snapshots } =
+        open_replicas(&config, &observed).map_err(quarantine_if_damaged)?;
     config.joins(store.joined()?);
     let net = net_config(&config)?;
     let names = net.names.clone();
@@ -164,12 +165,13 @@ fn check_quarantine(config: &Config) -> Result<Option<Quarantine>, StartError> {
     Ok(None)
 }
 
-fn open_replicas(config: &Config) -> Result<Replicas, StartError> {
+fn open_replicas(config: &Config, observed: &Observed) -> Result<Replicas, StartError> {
+    let mut journal = config.disk.journal.clone();
+    if !config.accept_old_disk {
+        journal.synced_min = observed.synced;
+    }
     let replicas = Replicas {
-        journal: Journal::open(
-            &config.data_dir.join("journal"),
-            config.disk.journal.clone(),
-        )?,
+        journal: Journal::open(&config.data_dir.join("journal"), journal)?,
         snapshots: SnapshotStore::open(&config.data_dir.join("snapshots"))?,
     };
     replicas.verify_snapshots()?;

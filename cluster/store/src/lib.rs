@@ -1,6 +1,7 @@
 //! The data directory and its small state: node id, incarnation, bootstrap grant, clock leads and the last known peer addresses.
 //! The state is stored in sled. Every write is synced before the node relies on it.
 
+mod format;
 mod lock;
 mod observed;
 pub mod quarantine;
@@ -11,7 +12,7 @@ mod reserve;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -30,8 +31,6 @@ pub use observed::Observed;
 const SLED_CACHE_BYTES: u64 = 1 << 20;
 /// Minimum free disk space for a write to this store.
 const WRITE_BYTES: u64 = 2 << 20;
-/// Version of the directory layout. Other versions are rejected.
-const FORMAT: &[u8] = b"flotte-data 1\n";
 /// The file in which sled stores all data.
 const DB: &str = "state/db";
 
@@ -103,7 +102,7 @@ impl Store {
         let lock = Lock::take(dir)?;
         clear_unfinished(dir).map_err(failed)?;
         free_capacity(dir).map_err(failed)?;
-        check_format(dir)?;
+        format::check(dir)?;
         rejoin::finish(dir).map_err(failed)?;
         recovery::finish(dir).map_err(failed)?;
         if let Some(why) = recovery::superseded(dir).map_err(failed)? {
@@ -429,42 +428,6 @@ fn lost(dir: &Path) -> StoreError {
     StoreError::Corrupt(dir.to_owned(), why)
 }
 
-/// Writes the format file into an empty directory. Rejects a directory with another format or unrelated files.
-fn check_format(dir: &Path) -> Result<(), StoreError> {
-    let failed = |e| StoreError::Io(dir.to_owned(), e);
-    let path = dir.join("format");
-    match std::fs::read(&path) {
-        Ok(found) if found == FORMAT => return Ok(()),
-        Ok(found) => {
-            let what = format!(
-                "its format is `{}`",
-                String::from_utf8_lossy(&found[..found.len().min(64)]).trim()
-            );
-            return Err(StoreError::Foreign(dir.to_owned(), what));
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(failed(e)),
-    }
-    for entry in std::fs::read_dir(dir).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        // A crash in the code below can leave `format.new` behind. The chart writes `zone` before the node starts.
-        let expected = ["lock", "format.new", "lost+found", "zone"];
-        if !expected.iter().any(|one| name == *one) {
-            return Err(StoreError::Foreign(
-                dir.to_owned(),
-                format!("it holds {name:?} and no format file"),
-            ));
-        }
-    }
-    let new = dir.join("format.new");
-    let mut file = File::create(&new).map_err(failed)?;
-    file.write_all(FORMAT)
-        .and_then(|()| file.sync_all())
-        .map_err(failed)?;
-    std::fs::rename(&new, &path).map_err(failed)?;
-    dirs::sync(dir).map_err(failed)
-}
-
 fn sled_error(dir: &Path, error: sled::Error) -> StoreError {
     match error {
         sled::Error::Io(e) => StoreError::Io(dir.to_owned(), e),
@@ -603,6 +566,28 @@ mod tests {
             Store::open(dir.path()),
             Err(StoreError::Foreign(..))
         ));
+    }
+
+    #[test]
+    fn a_damaged_format_file_is_written_again_but_a_newer_one_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let id = || Store::open(dir.path()).and_then(|store| store.node_id());
+        let (first, path) = (id().unwrap(), dir.path().join("format"));
+        std::fs::create_dir_all(dir.path().join("journal/segment")).unwrap();
+        for text in [
+            "",
+            "flotte-da",
+            "flotte-data ",
+            "flotte-date 1\n",
+            "flotte-data 1",
+        ] {
+            std::fs::write(&path, text).unwrap();
+            assert_eq!(id().unwrap(), first, "{text}");
+        }
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(id().unwrap(), first);
+        std::fs::write(&path, "flotte-data 2\n").unwrap();
+        assert!(matches!(id(), Err(StoreError::Foreign(..))));
     }
 
     #[test]

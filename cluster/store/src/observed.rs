@@ -1,4 +1,4 @@
-//! What a node has observed of its peers and groups. It serves to recognise outdated disks and forks.
+//! What a node has observed of its journal, peers and groups. It serves to recognise outdated disks and forks.
 //!
 //! The content changes with each commit, so the file is overwritten in place and seldom synced. An old, damaged or missing file only
 //! means fewer checks. The file holds lines of text, an empty line, and the CRC of the text.
@@ -16,6 +16,8 @@ const FILE: &str = "state/observed";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
+    /// The last durable record of its own journal.
+    pub synced: u64,
     pub peers: BTreeMap<NodeId, JournalEnd>,
     /// The last commit of each local replica.
     pub commits: BTreeMap<GroupId, LogPosition>,
@@ -38,7 +40,8 @@ impl Observed {
             .commits
             .iter()
             .map(|(id, last)| format!("commit {} {} {}", id.0, last.term, last.index));
-        let text = Vec::from_iter(peers.chain(commits)).join("\n");
+        let own = format!("synced {}", self.synced);
+        let text = Vec::from_iter(peers.chain(commits).chain([own])).join("\n");
         let crc = crc32fast::hash(text.as_bytes());
         let mut file = File::options()
             .create(true)
@@ -69,6 +72,7 @@ impl Observed {
                         .commits
                         .insert(GroupId(id.parse().ok()?), LogPosition { index, term });
                 }
+                ["synced", synced] => observed.synced = synced.parse().ok()?,
                 _ => {}
             }
         }
@@ -87,6 +91,7 @@ mod tests {
         fs::create_dir(dir.path().join("state")).unwrap();
         for synced in [u64::MAX, 5] {
             let observed = Observed {
+                synced,
                 peers: [(NodeId(1), JournalEnd { process: 2, synced })].into(),
                 commits: [(GroupId(3), LogPosition { index: 9, term: 4 })].into(),
             };

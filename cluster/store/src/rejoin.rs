@@ -113,17 +113,26 @@ pub(super) fn finish(dir: &Path) -> io::Result<()> {
 
 /// The cluster in which the last move has kept this node.
 pub(super) fn kept_cluster(dir: &Path) -> io::Result<Option<u64>> {
-    let text = if_present(std::fs::read_to_string(dir.join(JOINED)))?;
-    Ok(text.and_then(|text| text.lines().next()?.split_once(' ')?.1.parse().ok()))
+    let text = read_joined(dir)?;
+    Ok(text
+        .lines()
+        .next()
+        .and_then(|line| line.split_once(' ')?.1.parse().ok()))
 }
 
 /// The addresses that this node joined. It also uses them to find its cluster again.
 pub(super) fn joined(dir: &Path) -> io::Result<Vec<String>> {
-    match std::fs::read_to_string(dir.join(JOINED)) {
-        Ok(text) => Ok(text.lines().skip(1).map(str::to_owned).collect()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(e) => Err(e),
-    }
+    Ok(read_joined(dir)?
+        .lines()
+        .skip(1)
+        .map(str::to_owned)
+        .collect())
+}
+
+/// A damaged address must not stop a start.
+fn read_joined(dir: &Path) -> io::Result<String> {
+    let bytes = if_present(std::fs::read(dir.join(JOINED)))?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]

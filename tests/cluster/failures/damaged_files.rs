@@ -143,6 +143,20 @@ fn the_doctor_finds_damage_before_the_next_regular_scrub() {
 }
 
 #[test]
+fn a_stop_finishes_the_repair_that_the_doctor_has_begun() {
+    let mut node = Launch::new("hurried").start();
+    block_on(store_message(&node));
+    flip(find(&node, "journal"));
+    let address = node.admin();
+    let doctor = std::thread::spawn(move || ctl(address, &["doctor"]));
+    node.wait_logged("a file is damaged");
+    node.stop();
+    doctor.join().unwrap();
+    node.restart();
+    block_on(async { reader(&node).await.take(payload()).await });
+}
+
+#[test]
 fn a_damaged_payload_is_never_sent_and_a_restart_brings_it_back() {
     let mut node = Launch::new("spilling")
         .env("FLOTTE_SESSION__QUEUE_MEMORY", 0)

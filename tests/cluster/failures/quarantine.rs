@@ -182,6 +182,27 @@ fn the_snapshot_of_a_running_node_forms_no_majority_with_a_node_that_was_down() 
 }
 
 #[test]
+fn a_journal_that_has_lost_its_end_forms_no_majority_with_a_node_that_was_down() {
+    let mut cluster = healing_cluster();
+    let [a, b, c] = &mut cluster.nodes[..] else {
+        unreachable!()
+    };
+    b.stop();
+    let (old, journal) = (disk::snapshot(c), c.data_dir().join("journal"));
+    store(a, 100..200);
+    c.stop();
+    a.kill9();
+    std::fs::remove_dir_all(&journal).unwrap();
+    std::fs::rename(old.join("journal"), journal).unwrap();
+    b.respawn();
+    c.respawn();
+    wait_says(c, "data that was already synced");
+    a.respawn();
+    cluster.wait_ready();
+    assert_stored(&cluster.nodes[2], 200);
+}
+
+#[test]
 fn a_node_keeps_the_commits_that_the_others_have_lost() {
     assert_fork_is_reported(|node| {
         for first in (100..200).step_by(10) {
@@ -286,9 +307,14 @@ fn a_clone_exits_for_good_and_disturbs_nobody() {
 
 #[test]
 fn nodes_from_one_used_image_report_each_other() {
-    let first = Launch::new("first").bind("cluster", free_address()).start();
+    let mut first = Launch::new("first").bind("cluster", free_address()).start();
+    let image = disk::snapshot(&first);
+    for _ in 0..2 {
+        first.stop();
+        first.restart();
+    }
     let second = Launch::new("second")
-        .data_dir(&disk::snapshot(&first))
+        .data_dir(&image)
         .arg("--join")
         .arg(first.cluster().to_string())
         .start();

@@ -74,6 +74,7 @@ impl Arena {
         set_aside
             .iter()
             .for_each(|old| std::fs::remove_dir_all(old).expect("a directory"));
+        disk::sync(self.node(node).data_dir());
         !set_aside.is_empty()
     }
 
@@ -105,7 +106,9 @@ impl Arena {
     }
 
     pub fn loosen(&self, node: u8) {
-        self.volumes[usize::from(node - 1)].free();
+        let volume = &self.volumes[usize::from(node - 1)];
+        volume.free();
+        disk::sync(&volume.data());
         until_blocking(READY_LIMIT, "room for all replicas", || {
             (!self.has_given_up_a_replica(node)).then_some(())
         });

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::broker::{Broker, fresh_dir};
 
@@ -19,6 +20,13 @@ pub fn snapshot(node: &Broker) -> PathBuf {
 pub fn restore(node: &Broker, snapshot: &Path) {
     fs::remove_dir_all(node.data_dir()).expect("a directory can be removed");
     copy(snapshot, node.data_dir());
+    sync(node.data_dir());
+}
+
+/// Syncs the file system of `dir`, so that a later power cut does not undo what the test has done there.
+pub fn sync(dir: &Path) {
+    let synced = Command::new("sync").arg("-f").arg(dir).status();
+    assert!(synced.expect("sync runs").success());
 }
 
 /// The entries of a folder whose names contain `part`, sorted.

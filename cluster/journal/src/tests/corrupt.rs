@@ -118,7 +118,7 @@ fn missing_segment_is_refused() {
         .filter(|name| segment_number(name).is_some())
         .collect();
     assert!(segments.len() >= 3);
-    for name in &segments[1..segments.len() - 1] {
+    for name in &segments[..segments.len() - 1] {
         let bad = disk.reboot(Fate::AllKept);
         bad.lose(name);
         let error = Rig::open(&bad, small()).map(|_| ()).unwrap_err();

@@ -28,6 +28,7 @@ use super::{Done, Durability, GroupId, JournalConfig, JournalError, LogPosition,
 /// Small segments, so that a short run rolls, reclaims and recycles; no cache, so that reads reach the disk.
 fn small() -> JournalConfig {
     JournalConfig {
+        synced_min: 0,
         segment_bytes: 4096,
         cache_bytes: 0,
         queue_max: 64,

@@ -1,7 +1,8 @@
-//! Saves how far the peers have synced and the groups have committed. After a restart, that reveals outdated disks and forks.
+//! Saves how far the nodes have synced and the groups have committed. After a restart, that reveals outdated disks and forks.
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotte_cluster_base::tick;
@@ -79,6 +80,7 @@ fn observe(node: &Node) -> Observed {
     let groups = node.all_groups().into_iter();
     commits.extend(groups.filter_map(|group| Some((group.id(), group.last_commit()?))));
     Observed {
+        synced: node.host.journal.synced().load(Ordering::Acquire),
         peers: node.network.journal_ends().all(),
         commits,
     }

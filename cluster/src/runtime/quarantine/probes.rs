@@ -56,6 +56,8 @@ pub async fn answer(
     answer: &mut ProbeResponse,
 ) {
     if caller.node_id == node.id.0 {
+        // Neither of two twins is a member of the other's cluster, so neither is outdated.
+        answer.banned &= caller.process == node.identity.process();
         return note_twin(node, caller);
     }
     // A forked node knows another history, so it must not judge the nodes that serve.
