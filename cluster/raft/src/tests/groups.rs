@@ -489,10 +489,7 @@ async fn remove_and_return(remove: impl AsyncFnOnce(&Node)) {
     assert_eq!(node.journal.first_index(GROUP), None);
     cluster.kill(former).await;
     cluster.run(former).await;
-    // After a start, a replica grants no vote for the time of a lease.
-    tokio::time::sleep(Duration::from_millis(cluster.config.election_max_ms + 1)).await;
-    // The replica may have acknowledged committed entries, so it must not vote for a candidate that lacks them.
-    for (index, grants) in [(last - 1, false), (last, true)] {
+    let grants = async |index| {
         let ask = proto::VoteRequest {
             vote: Some(proto::RaftVote {
                 term: 1_000,
@@ -510,12 +507,16 @@ async fn remove_and_return(remove: impl AsyncFnOnce(&Node)) {
             .group
             .handle(NodeId(9), request)
             .await;
-        let granted = match answer.response {
-            Some(proto::raft_response::Response::Vote(voted)) => voted.granted,
-            _ => false,
-        };
-        assert_eq!(granted, grants, "up to {index} of {last}");
+        matches!(answer.response, Some(proto::raft_response::Response::Vote(voted)) if voted.granted)
+    };
+    // After a start, a replica grants no vote for the time of a lease.
+    let began = Instant::now();
+    while !grants(last).await {
+        assert!(began.elapsed() < LIMIT, "no vote for the whole log");
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    // The replica may have acknowledged committed entries, so it must not vote for a candidate that lacks them.
+    assert!(!grants(last - 1).await);
     let info = cluster.info(former);
     let leader = cluster.leader().await;
     leader
