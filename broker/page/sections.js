@@ -15,6 +15,7 @@ import { shares } from "./views/shares.js";
 import { slow } from "./views/slow.js";
 import { subscriptions } from "./views/subscriptions.js";
 import { topicTrace } from "./views/trace.js";
+import { users } from "./views/users.js";
 import { why } from "./views/why.js";
 import { heading } from "./widgets.js";
 
@@ -31,6 +32,7 @@ export const SECTIONS = [
     views: [
       { path: "clients", view: clients, tab: "Search" },
       { path: "subscriptions", view: subscriptions, tab: "Subscriptions" },
+      { path: "users", view: users, tab: "Users" },
       { path: "bans", view: bans, tab: "Bans" },
       { path: "client", view: client },
     ],

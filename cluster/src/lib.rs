@@ -21,6 +21,7 @@ pub use flotte_cluster_backup as backup;
 pub use flotte_cluster_base::{clock, descriptors, eviction, glob, id, level, log_limit, tick};
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};
+pub use flotte_cluster_users as users;
 
 /// The messages between nodes that the broker fills in or reads.
 pub mod wire {

@@ -140,6 +140,8 @@ auth:
   key: passwords
   # Or inline, as `name: hash`.
   users: {}
+  # Whether the nodes use the users and roles of `flotte ctl users`. Clients may then do only what a rule allows.
+  cluster: false
   # Whether the certificate of a client gives its user name.
   certificate: false
   allowAnonymous: false

@@ -48,7 +48,7 @@ class Api:
     def __call__(self, request, status=200, /, id=None, body=None, **query):
         method, path = request.split()
         operation = self.schema[BASE + path][method]
-        parts = {"query": query, "path_parameters": {} if id is None else {"id": id}}
+        parts = {"query": query, "path_parameters": {} if id is None else {"name" if "{name}" in path else "id": id}}
         if body is not None:
             parts |= {"body": body, "media_type": "application/octet-stream" if isinstance(body, bytes) else "application/json"}
         case = operation.Case(**parts)
@@ -131,6 +131,17 @@ class Contract:
         api("DELETE /retained", 204, topic="plant/pump")
         api("DELETE /clients/{id}", 204, id="live")
         api("DELETE /sessions/{id}", 204, id="durable")
+
+    def test_users_and_roles(self):
+        api = self.api
+        for status in (201, 200):
+            api("POST /roles", status, body={"name": "device", "rules": [{"effect": "allow"}]})
+            api("POST /users", status, body={"name": "pump", "generate_secret": True, "roles": ["device"]})
+        api("POST /user-batches", body={"items": [{"name": "pump", "generate_secret": True}]})
+        for path, name in [("users", "pump"), ("roles", "device")]:
+            api.items(f"GET /{path}")
+            api(f"GET /{path}/{{name}}", id=name)
+            api(f"DELETE /{path}/{{name}}", 204, id=name)
 
     def test_errors_of_the_framework_are_problem_documents(self):
         json_type = {"Content-Type": "application/json"}

@@ -131,6 +131,9 @@ export async function startCluster() {
             [admin]
             bind = "127.0.0.1:${node.admin}"
             ${node.name === "n3" ? 'tokens_file = "tokens"' : ""}
+            [auth]
+            allow_anonymous = true
+            [auth.cluster]
             [acl]
             file = "acl.toml"
             default = "allow"

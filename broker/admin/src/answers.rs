@@ -84,6 +84,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::clients::shares::FindShares,
         crate::endpoints::clients::subscriptions::FindSubscriptions,
         crate::endpoints::clients::top::Rank,
+        crate::endpoints::users::EnforceUsers,
         crate::endpoints::why::Inquiry,
         crate::endpoints::cluster::doctor::Clock,
         crate::endpoints::cluster::doctor::Examine,

@@ -11,6 +11,7 @@ use crate::endpoints::cluster::{
     bridges, doctor, groups, membership, nodes, orders, overview, recover, reload, shape, status,
 };
 use crate::endpoints::messages::{device_topics, publish, retained_levels, topics};
+use crate::endpoints::users::{self, roles};
 use crate::endpoints::{me, monitoring, openapi, sparkplug, why};
 use crate::problem;
 use crate::server::routing::Routes;
@@ -18,7 +19,7 @@ use crate::server::{escape, page};
 
 /// All routes. The gate decides who may use them.
 pub(crate) fn all() -> Router<Context> {
-    let buffered = activity(messages(clients(cluster(Routes::default()))))
+    let buffered = activity(messages(users(clients(cluster(Routes::default())))))
         .get("/me", me::me)
         .get("/openapi.json", openapi::serve);
     // Escaping needs the whole answer, and these are streams.
@@ -81,6 +82,19 @@ fn clients(routes: Routes) -> Routes {
         .delete("/bans", bans::remove)
         .get("/acl/test", acl::test)
         .get("/why", why::why)
+}
+
+fn users(routes: Routes) -> Routes {
+    routes
+        .get("/users", users::list)
+        .post("/users", users::set)
+        .get("/users/{name}", users::show)
+        .delete("/users/{name}", users::remove)
+        .post("/user-batches", users::set_batch)
+        .get("/roles", roles::list)
+        .post("/roles", roles::set)
+        .get("/roles/{name}", roles::show)
+        .delete("/roles/{name}", roles::remove)
 }
 
 fn messages(routes: Routes) -> Routes {

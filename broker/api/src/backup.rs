@@ -29,6 +29,12 @@ pub struct Backup {
     /// Bans of client ids, users and addresses.
     #[serde(default)]
     pub bans: u64,
+    /// Users of the cluster.
+    #[serde(default)]
+    pub users: u64,
+    /// Their roles.
+    #[serde(default)]
+    pub roles: u64,
     /// The patterns of device topics that its cluster had.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_topics: Vec<String>,
@@ -100,6 +106,8 @@ impl From<&Contents> for Backup {
             subscriptions: contents.subscriptions,
             shares: contents.shares,
             bans: contents.bans,
+            users: contents.users,
+            roles: contents.roles,
             device_topics: contents.device_topics.clone(),
         }
     }

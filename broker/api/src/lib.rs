@@ -21,6 +21,7 @@ pub mod sessions;
 pub mod sparkplug;
 pub mod status;
 pub mod subscriptions;
+pub mod users;
 pub mod why;
 
 pub use exit::{Exit, Failure};

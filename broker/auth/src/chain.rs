@@ -1,19 +1,20 @@
 //! Asks the methods of `auth.chain` in order. The first yes or no decides.
 //!
-//! A stranger must not learn which users the password file has. A wrong password ends the chain, but an unknown user goes on to
-//! methods that take time and may be away. So both refusals cost one hash and the time limit of the later methods, and both get
-//! the same code. A client that a later method accepts pays for neither.
+//! The password file and the cluster are *stores*. A stranger must not learn which users they have. A wrong password ends the chain,
+//! but an unknown user goes on to methods that take time and may be away. So each refusal costs one hash for each store and the time
+//! limit of the later methods, and gets the same code. A client that a later method accepts pays for neither.
 
 use std::time::Duration;
 
 use flotte_config::auth::{Method, WhenAway};
 use flotte_mqtt::reason::ReasonCode;
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until};
 
 use super::acl::Glob;
 use super::http::is_outage;
 use super::login::Verdict;
-use super::{Attempt, AuthError, Authenticator, Identity, Passwords, Proof, shown_name};
+use super::{Attempt, AuthError, Authenticator, Identity, Proof, shown_name};
 
 impl Authenticator {
     /// Authenticates a client. Returns immediately, unless a method must verify something or ask a service.
@@ -21,6 +22,11 @@ impl Authenticator {
         let mut verdict = self.decide(&attempt).await;
         if let (Ok(identity), Some(http)) = (&mut verdict, &self.http)
             && let Err(error) = Box::pin(http.add_rules(&attempt, identity)).await
+        {
+            verdict = Err(error);
+        }
+        if let (Ok(identity), Some(users)) = (&mut verdict, &self.users)
+            && let Err(error) = users.add_account(identity)
         {
             verdict = Err(error);
         }
@@ -46,22 +52,13 @@ impl Authenticator {
         if attempt.listener.is_sn() {
             return self.decide_for_gateway(attempt);
         }
-        // The password file ignores a client without a user name.
-        let file = self.passwords.as_ref().zip(attempt.name());
-        let mut parts = self.chain.splitn(2, |method| {
-            *method == Method::PasswordFile && file.is_some()
-        });
-        let (before, later) = (
-            parts.next().unwrap_or_default(),
-            parts.next().unwrap_or_default(),
-        );
+        // The stores ignore a client without a user name.
+        let first_store = attempt.name().and(self.chain.iter().position(is_store));
+        let (before, rest) = self.chain.split_at(first_store.unwrap_or(self.chain.len()));
         let mut skipped = None;
-        let verdict = match (self.ask(before, attempt, &mut skipped).await, file) {
-            (Ok(None), Some((passwords, name))) => {
-                self.ask_from_file(passwords, name, later, attempt, &mut skipped)
-                    .await
-            }
-            (verdict, _) => verdict,
+        let verdict = match self.ask(before, attempt, &mut skipped).await {
+            Ok(None) if !rest.is_empty() => self.ask_from_store(rest, attempt, &mut skipped).await,
+            verdict => verdict,
         };
         match (verdict, skipped) {
             (Ok(Some(identity)), _) => Ok(identity),
@@ -72,7 +69,7 @@ impl Authenticator {
         }
     }
 
-    /// Asks the methods other than the password file. `skipped` receives the error of a service that is away and passed over.
+    /// Asks the methods other than the stores. `skipped` receives the error of a service that is away and passed over.
     async fn ask(
         &self,
         methods: &[Method],
@@ -101,48 +98,93 @@ impl Authenticator {
         Ok(None)
     }
 
-    /// Asks the password file, and the `later` methods if the file does not know the user.
-    async fn ask_from_file(
+    /// Asks the methods from the first store on. A store that has a password for the user decides.
+    async fn ask_from_store(
         &self,
-        passwords: &Passwords,
-        name: &str,
-        later: &[Method],
+        chain: &[Method],
         attempt: &Attempt<'_>,
         skipped: &mut Option<AuthError>,
     ) -> Verdict {
-        // A certificate does not help a client whose user name the file was asked about.
-        let later = later
-            .iter()
-            .filter(|method| **method != Method::Certificate);
-        let later: Vec<Method> = later.copied().collect();
-        let password = attempt.password.unwrap_or_default();
-        let hash = || self.check_password(passwords, name, password, attempt.peer.ip());
-        if later.is_empty() || passwords.table.read().knows(name) {
-            let error = match hash().await {
-                Ok(user) => return Ok(Some(Identity::new(Some(user), Proof::PasswordFile))),
-                Err(error) if later.is_empty() => return Err(error),
-                Err(error) => error,
-            };
-            let due = Instant::now() + self.refusal_time(&later, attempt);
-            let is_concealed =
-                error == AuthError::BadCredentials && self.is_away(&later, attempt).await;
-            sleep_until(due).await;
-            return Err(if is_concealed {
-                AuthError::Concealed
-            } else {
-                error
-            });
+        let mut methods = SmallVec::<[Method; 5]>::new();
+        for method in chain {
+            // A certificate does not help a client whose user name the file was asked about.
+            if *method != Method::Certificate || !methods.contains(&Method::PasswordFile) {
+                methods.push(*method);
+            }
         }
-        let due = Instant::now() + self.refusal_time(&later, attempt);
-        let verdict = self.ask(&later, attempt, skipped).await;
-        if !matches!(verdict, Ok(Some(_))) {
+        let name = attempt.name().unwrap_or_default();
+        let owner = methods
+            .iter()
+            .position(|method| self.has_password(*method, name));
+        let (before, rest) = methods.split_at(owner.unwrap_or(methods.len()));
+        let (began, refusal_time) = (Instant::now(), self.refusal_time(&methods, attempt));
+        let mut verdict = self.ask(before, attempt, skipped).await;
+        let spent = began.elapsed();
+        let owner = rest.first().filter(|_| verdict == Ok(None));
+        if let Some(store) = owner {
+            verdict = self.ask_store(*store, attempt).await.map(Some);
+        }
+        if matches!(verdict, Ok(Some(_))) {
+            return verdict;
+        }
+        let time_left = refusal_time.saturating_sub(spent);
+        let due = Instant::now() + time_left;
+        if owner.is_some()
+            && verdict.as_ref().is_err_and(is_wrong_password)
+            && self.is_away(rest, attempt).await
+        {
+            verdict = Err(AuthError::Concealed);
+        }
+        if !time_left.is_zero() {
             sleep_until(due).await;
-            // Verifies against a stand-in.
-            if hash().await == Err(AuthError::Unavailable) {
-                return Err(AuthError::Unavailable);
+        }
+        let has_services = methods.contains(&Method::Jwt) || methods.contains(&Method::Http);
+        for store in methods
+            .iter()
+            .filter(|method| is_store(method) && Some(*method) != owner)
+        {
+            // The client is refused already, so this store only spends its time.
+            let error = self
+                .ask_store(*store, attempt)
+                .await
+                .err()
+                .unwrap_or(AuthError::BadCredentials);
+            if !is_wrong_password(&error) {
+                return Err(error);
+            }
+            if verdict == Ok(None) && !has_services {
+                verdict = Err(error);
             }
         }
         verdict
+    }
+
+    fn has_password(&self, method: Method, name: &str) -> bool {
+        match (method, &self.passwords, &self.users) {
+            (Method::PasswordFile, Some(passwords), _) => passwords.table.read().knows(name),
+            (Method::Cluster, _, Some(users)) => users.has_password(name),
+            _ => false,
+        }
+    }
+
+    /// An unknown user is verified against a stand-in.
+    async fn ask_store(&self, store: Method, attempt: &Attempt<'_>) -> Result<Identity, AuthError> {
+        let (name, password) = (
+            attempt.name().unwrap_or_default(),
+            attempt.password.unwrap_or_default(),
+        );
+        match (store, &self.passwords, &self.users) {
+            (Method::PasswordFile, Some(passwords), _) => {
+                let user = self
+                    .check_password(passwords, name, password, attempt.peer.ip())
+                    .await?;
+                Ok(Identity::new(Some(user), Proof::PasswordFile))
+            }
+            (Method::Cluster, _, Some(users)) => {
+                Box::pin(users.log_in(self, name, password, attempt.peer.ip())).await
+            }
+            _ => Err(AuthError::Unavailable),
+        }
     }
 
     /// How long these methods may take to refuse this attempt.
@@ -200,8 +242,16 @@ impl Authenticator {
             }
             None => Err(AuthError::NotAuthorized),
             Some(_) if has_services => Err(AuthError::Unclaimed),
-            Some(_) if self.passwords.is_some() => Err(AuthError::BadCredentials),
+            Some(_) if self.chain.iter().any(is_store) => Err(AuthError::BadCredentials),
             Some(_) => Err(AuthError::NoMethod),
         }
     }
+}
+
+fn is_store(method: &Method) -> bool {
+    matches!(method, Method::PasswordFile | Method::Cluster)
+}
+
+fn is_wrong_password(error: &AuthError) -> bool {
+    error.reason() == ReasonCode::BadUserNameOrPassword
 }

@@ -5,7 +5,7 @@ use argon2::password_hash::PasswordHasher as _;
 use argon2::{Algorithm, Argon2, ParamsBuilder, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use sha2::{Digest as _, Sha512};
+use sha2::{Digest as _, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
 
 /// The memory limit of one verification. A hash that needs more is rejected.
@@ -34,6 +34,8 @@ pub enum Hash {
     Sha512(Salted),
     /// `mosquitto_passwd`: `$7$iterations$salt$hash`, PBKDF2-HMAC-SHA512.
     Pbkdf2 { iterations: u32, salted: Salted },
+    /// `$sha2$prefix$suffix$hash`: one SHA-256 or SHA-512 of a password between two salts, as EMQX stores it.
+    Sha2(Box<[Vec<u8>; 3]>),
 }
 
 /// A salt, and the hash of the password with this salt.
@@ -67,6 +69,7 @@ impl Hash {
             Some("2a" | "2b" | "2y") => parse_bcrypt(text),
             Some("6") => parse_sha512(text),
             Some("7") => parse_pbkdf2(text),
+            Some("sha2") => parse_sha2(text).ok_or(HashError::Malformed { kind: "$sha2$" }),
             _ => Err(HashError::UnknownKind),
         }
     }
@@ -76,13 +79,36 @@ impl Hash {
         match self {
             Self::Argon2id(text) | Self::Bcrypt(text) => text.as_bytes(),
             Self::Sha512(salted) | Self::Pbkdf2 { salted, .. } => salted.hash.as_slice(),
+            Self::Sha2(parts) => &parts[2],
         }
+    }
+
+    /// Whether a verification takes far less time than that of a new password.
+    pub(crate) fn is_cheap(&self) -> bool {
+        matches!(
+            self,
+            Self::Sha512(_)
+                | Self::Sha2(_)
+                | Self::Pbkdf2 {
+                    iterations: ..10_000,
+                    ..
+                }
+        )
     }
 
     /// Whether `password` is correct. A wrong password takes the same time.
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Argon2id(text) => Argon2id::read(text).is_some_and(|hash| hash.verify(password)),
+            Self::Sha2(parts) => {
+                let [prefix, suffix, hash] = &**parts;
+                let salted = [prefix, password, suffix].concat();
+                if hash.len() == SHA512_LEN {
+                    Sha512::digest(salted).as_slice().ct_eq(hash).into()
+                } else {
+                    Sha256::digest(salted).as_slice().ct_eq(hash).into()
+                }
+            }
             Self::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
             Self::Sha512(Salted { salt, hash }) => {
                 let computed = Sha512::new()
@@ -197,6 +223,17 @@ fn parse_sha512(text: &str) -> Result<Hash, HashError> {
         return Err(malformed());
     };
     salted(salt, hash).map(Hash::Sha512).ok_or_else(malformed)
+}
+
+fn parse_sha2(text: &str) -> Option<Hash> {
+    let parts = text
+        .strip_prefix("$sha2$")?
+        .split('$')
+        .map(|part| STANDARD.decode(part).ok());
+    let parts: [Vec<u8>; 3] = parts.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+    [32, SHA512_LEN]
+        .contains(&parts[2].len())
+        .then(|| Hash::Sha2(Box::new(parts)))
 }
 
 fn parse_pbkdf2(text: &str) -> Result<Hash, HashError> {

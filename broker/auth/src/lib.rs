@@ -1,4 +1,4 @@
-//! Authentication: anonymous access, the password file, client certificates, tokens and an HTTP service. `chain` asks the methods
+//! Authentication: anonymous access, the password file, the cluster's users, client certificates, tokens and an HTTP service. `chain` asks the methods
 //! in order. This module knows no packets. The connection maps an [`AuthError`] to the reason code of its MQTT version.
 //!
 //! Password verification is slow on purpose, so it runs on blocking threads, a few at a time, behind a fair queue. A verified
@@ -17,6 +17,7 @@ mod problem;
 mod service;
 mod shared_logins;
 pub mod summary;
+pub mod users;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -49,6 +50,7 @@ pub struct Authenticator {
     http: Option<Http>,
     /// Set if the password file is in the chain of methods. The lock guards only the pointer.
     passwords: Option<Passwords>,
+    users: Option<users::ClusterUsers>,
     permits: Arc<Permits>,
     /// Rate-limits the warning about long waits.
     limit: Mutex<LogLimit<()>>,
@@ -100,6 +102,7 @@ impl Authenticator {
                 .then(|| Http::new(config, timeout))
                 .transpose()?,
             passwords,
+            users: None,
             permits: Permits::new((cores / 2).max(1)),
             limit: Mutex::default(),
             timeout,
@@ -182,6 +185,23 @@ impl Authenticator {
             let table = table();
             table.remembered(table.candidate(username), password)
         };
+        let verification = || {
+            let (table, password) = (table(), password.to_vec());
+            let candidate = table.candidate(username);
+            move || table.verify(candidate, &password)
+        };
+        self.verify_in_turn(username, from, remembered, verification)
+            .await
+    }
+
+    /// Runs a slow verification with a permit, unless the password is `remembered` by then. Both give the name if it is correct.
+    async fn verify_in_turn<V: FnOnce() -> Option<Arc<str>> + Send + 'static>(
+        &self,
+        username: &str,
+        from: IpAddr,
+        remembered: impl Fn() -> Option<Arc<str>>,
+        verification: impl FnOnce() -> V,
+    ) -> Result<Arc<str>, AuthError> {
         if let Some(name) = remembered() {
             return Ok(name);
         }
@@ -194,12 +214,11 @@ impl Authenticator {
             Ok(Err(decided)) => return decided,
             Err(_) => return Err(AuthError::Unavailable),
         };
-        let (table, password) = (table(), password.to_vec());
-        let candidate = table.candidate(username);
+        let verify = verification();
         let verified = tokio::task::spawn_blocking(move || {
             // Hold the permit until the work is done, even if the client has disconnected.
             let _permit = permit;
-            table.verify(candidate, &password)
+            verify()
         });
         match verified.await {
             Ok(Some(name)) => {

@@ -12,7 +12,7 @@ use flotte_mqtt::ClientId;
 use flotte_mqtt::reason::ReasonCode;
 use serde_json::Value;
 
-use super::acl::OwnRules;
+use super::acl::{Account, OwnRules};
 
 /// The longest user name that a token or the HTTP service may give.
 const USER_BYTES_MAX: usize = 1_024;
@@ -43,6 +43,8 @@ pub struct Identity {
     pub rules: Option<OwnRules>,
     /// When the login expires, in ms since the Unix epoch.
     pub ends_at_ms: Option<u64>,
+    /// Set if the cluster stores the user.
+    pub account: Option<Arc<Account>>,
 }
 
 /// How a client proved who it is.
@@ -51,6 +53,7 @@ pub enum Proof {
     /// The client was accepted without authentication.
     Anonymous,
     PasswordFile,
+    Cluster,
     Certificate,
     Jwt,
     Http,
@@ -84,7 +87,7 @@ pub enum AuthError {
     /// The queue for passwords is full, the wait timed out, or the verification itself failed.
     #[error("authentication is not available")]
     Unavailable,
-    /// The client's token or the HTTP service decided. `why` and `detail` are for the log, and hold no secret.
+    /// The cluster's users, the client's token or the HTTP service decided. `why` and `detail` are for the log, and hold no secret.
     #[error("{why}")]
     By {
         method: Method,
@@ -110,6 +113,7 @@ impl Identity {
             client: None,
             rules: None,
             ends_at_ms: None,
+            account: None,
         }
     }
 }
@@ -120,6 +124,7 @@ impl Proof {
         match self {
             Proof::Anonymous | Proof::Address | Proof::Psk => None,
             Proof::PasswordFile => Some(Method::PasswordFile),
+            Proof::Cluster => Some(Method::Cluster),
             Proof::Certificate => Some(Method::Certificate),
             Proof::Jwt => Some(Method::Jwt),
             Proof::Http => Some(Method::Http),

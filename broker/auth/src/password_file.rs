@@ -23,9 +23,9 @@ const USER_BYTES_MAX: usize = 65_535;
 /// The maximum number of errors reported per file.
 const PROBLEMS_MAX: usize = 10;
 /// Longer passwords are not cached, because hashing them for the cache lookup would block an async worker.
-const REMEMBERED_PASSWORD_BYTES_MAX: usize = 1024;
+pub(crate) const REMEMBERED_PASSWORD_BYTES_MAX: usize = 1024;
 /// Logins in one answer to another node. The answers share a stream with consensus, so they stay small.
-const PAGE_LOGINS_MAX: usize = 256;
+pub(crate) const PAGE_LOGINS_MAX: usize = 256;
 
 /// The users of a password file. Replaced as a whole by a reload.
 pub struct PasswordTable {
@@ -216,6 +216,7 @@ impl PasswordTable {
         let next = Some(LoginsRequest {
             table: self.id,
             read: from + logins.len() as u64,
+            of_cluster: false,
         });
         LoginsResponse { logins, next }
     }
@@ -304,7 +305,7 @@ impl PasswordTable {
     }
 }
 
-fn sha256(parts: &[&[u8]]) -> [u8; 32] {
+pub(crate) fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let digest = parts.iter().fold(Sha256::new(), Sha256::chain_update);
     digest.finalize().into()
 }
@@ -467,6 +468,7 @@ mod tests {
         }
         // A position in another table does not count.
         let mut request = LoginsRequest {
+            of_cluster: false,
             table: ours.id(),
             read: 7,
         };

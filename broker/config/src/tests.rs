@@ -299,7 +299,7 @@ fn durability_can_be_set_per_topic() {
 fn the_key_and_the_value_of_an_unknown_method_are_refused() {
     assert_eq!(
         error("[auth]\nchain = [\"scram\"]\n"),
-        "flotte.toml:2: `auth.chain = [\"scram\"]` is not allowed: expected a list, each item \"password-file\" or \"certificate\" or \"jwt\" or \"http\""
+        "flotte.toml:2: `auth.chain = [\"scram\"]` is not allowed: expected a list, each item \"password-file\" or \"cluster\" or \"certificate\" or \"jwt\" or \"http\""
     );
     let error = error("[auth.scram]\nissuer = \"me\"\n");
     assert!(

@@ -18,3 +18,4 @@ pub mod shared_logins;
 pub mod sparkplug;
 pub mod state;
 pub mod sys;
+pub mod users;

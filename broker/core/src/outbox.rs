@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use flotte_auth::acl::{OwnRules, Subject};
+use flotte_auth::acl::{Account, OwnRules, Subject};
 use flotte_cluster::handle::{AllEnqueued, OutboxEntry, Wanted};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{MessageAuthor, Origin, OutboxKey, Retain, RetainResult};
@@ -43,8 +43,21 @@ pub async fn publish(
     message.content.is_ordered = is_ordered(&shared, message.qos as u32);
     if let Some(author) = author {
         let (qos, retain) = (message.qos, message.retain);
-        let subject = subject_of(author, message.publisher.clone());
-        if !may_publish_will(&shared, &subject, &message.topic, qos, retain) {
+        let (user_epoch, is_allowed) = (author.user_epoch, author.is_allowed);
+        let mut subject = subject_of(author, message.publisher.clone());
+        subject.account = shared.auth.account(subject.username.as_deref());
+        if shared.auth.has_cluster_users()
+            && Account::revokes(subject.account.as_deref(), user_epoch)
+        {
+            note(
+                &shared,
+                &message,
+                "rule",
+                "is dropped, because its user was disabled or removed",
+            );
+            return Some(done());
+        }
+        if !is_allowed && !may_publish_will(&shared, &subject, &message.topic, qos, retain) {
             note(&shared, &message, "rule", "is not allowed by the rules");
             return Some(done());
         }
@@ -99,7 +112,7 @@ fn subject_of(author: MessageAuthor, client: ClientId) -> Subject {
     let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
     let ip = v4.or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
     let mut subject = Subject::new(author.user.map(Into::into), client, ip.ok());
-    // None of the client's own rules matched this will, or it would have no author.
+    // None of the client's own rules matched a will that needs a check.
     subject.own_rules = author.has_own_rules.then(OwnRules::default);
     subject
 }

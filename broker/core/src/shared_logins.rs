@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_cluster::id::NodeId;
+use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::LoginsRequest;
+use flotte_config::auth::Method;
 use futures::future::join_all;
 
 use crate::state::Shared;
@@ -13,24 +15,31 @@ use crate::state::Shared;
 /// The clients that a node verified within this time before its death are verified again elsewhere.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Keeps learning the logins of the other nodes. Returns at once if this node has no password file or shares nothing.
-pub async fn learn(shared: Arc<Shared>) {
+/// Keeps learning the other nodes' logins of one store. Returns at once if this node does not use it, or shares nothing.
+pub async fn learn(shared: Arc<Shared>, store: Method) {
     let (shared, cluster) = (&*shared, shared.cluster());
     let mut cursors: HashMap<NodeId, LoginsRequest> = HashMap::new();
+    let start = LoginsRequest {
+        of_cluster: store == Method::Cluster,
+        ..LoginsRequest::default()
+    };
     let (mut filled, mut round) = (None, 0);
-    while let Some(table) = shared.auth.password_table_id()
+    while let Some(table) = shared.auth.logins_id(store)
         && cluster.shares_logins()
     {
         // A new file may have users whose logins did not fit the previous one.
         if filled.replace(table) != Some(table) {
             cursors.clear();
         }
-        let others = cluster.other_up_nodes();
+        let mut others = cluster.other_up_nodes();
+        if start.of_cluster && cluster.feature_level() < FeatureLevel::USERS {
+            others.clear();
+        }
         cursors.retain(|node, _| others.contains(node));
         let asked = partners(cluster.node_id(), others, round)
             .into_iter()
             .map(|node| {
-                let cursor = cursors.get(&node).copied().unwrap_or_default();
+                let cursor = cursors.get(&node).copied().unwrap_or(start);
                 async move { (node, catch_up(shared, node, cursor).await) }
             });
         cursors.extend(join_all(asked).await);
@@ -57,7 +66,7 @@ async fn catch_up(shared: &Shared, node: NodeId, mut cursor: LoginsRequest) -> L
         && let Some(next) = page.next
         && !page.logins.is_empty()
     {
-        shared.auth.learn_logins(&page.logins);
+        shared.auth.learn_logins(&cursor, &page.logins);
         cursor = next;
     }
     cursor

@@ -9,6 +9,7 @@ use flotte_auth::acl::{Acl, AclFileError};
 use flotte_auth::admin::{AdminAccess, TokensError, TokensFile};
 use flotte_auth::{AuthFileError, Authenticator};
 use flotte_client::Credentials;
+use flotte_config::acl::Effect;
 use flotte_config::{Config, SetupError, admin, listener};
 use flotte_otlp::Collector;
 use flotte_transport::dtls::{KeyFile, KeyFileError};
@@ -61,11 +62,7 @@ impl Files {
         // Leave half of the timeout for the rest of the handshake. A password check is wasted if CONNACK comes too late.
         let timeout = Duration::from_secs(u64::from(config.mqtt.connect_timeout_s)) / 2;
         let auth = or_record(Authenticator::new(&config.auth, timeout), &mut errors);
-        let acl = match config.auth.gives_rules() {
-            true => Acl::always_on(&config.acl),
-            false => Acl::new(&config.acl),
-        };
-        let mut acl = or_record(acl, &mut errors);
+        let mut acl = or_record(acl(config), &mut errors);
         if let Some(acl) = acl.as_mut().filter(|_| config.sparkplug.aware) {
             acl.map_certificates();
         }
@@ -99,6 +96,18 @@ impl Files {
             }),
             _ => Err(errors),
         }
+    }
+}
+
+fn acl(config: &Config) -> Result<Acl, AclFileError> {
+    if config.auth.has_cluster_users() {
+        let mut acl = config.acl.clone();
+        acl.default.get_or_insert(Effect::Deny);
+        Acl::always_on(&acl)
+    } else if config.auth.gives_rules() {
+        Acl::always_on(&config.acl)
+    } else {
+        Acl::new(&config.acl)
     }
 }
 

@@ -15,6 +15,7 @@ use flotte_api::Exit;
 use flotte_auth::Authenticator;
 use flotte_auth::acl::Acl;
 use flotte_cluster::handle::{Cluster, FatalError};
+use flotte_config::auth::Method;
 use flotte_config::log::Format;
 use flotte_config::{Config, Loaded, Sources};
 use flotte_core::activity::{Presence, Ring};
@@ -218,7 +219,10 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     }
     let ends = Arc::clone(shared);
     tokio::spawn(async move { ends.listeners.warn_of_expiry().await });
-    tokio::spawn(flotte_core::shared_logins::learn(Arc::clone(shared)));
+    for store in [Method::PasswordFile, Method::Cluster] {
+        tokio::spawn(flotte_core::shared_logins::learn(Arc::clone(shared), store));
+    }
+    tokio::spawn(flotte_core::users::enforce(Arc::clone(shared)));
     tokio::spawn(flotte_core::bans::enforce(Arc::clone(shared)));
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     tokio::spawn(Arc::clone(shared).maintain_events());
@@ -237,10 +241,11 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
 fn shared_state(
     config: Config,
     cluster: Cluster,
-    auth: Authenticator,
+    mut auth: Authenticator,
     acl: Acl,
     listeners: &[Listener],
 ) -> Arc<Shared> {
+    auth.set_directory(cluster.user_directory());
     let notices: Arc<Notices> = Arc::default();
     let limits = Limits::new(&config);
     let events = Ring::new(config.admin.events_max_bytes.as_usize());
@@ -254,6 +259,7 @@ fn shared_state(
             events.is_on(),
         ),
         registry: Default::default(),
+        user_sessions: Default::default(),
         limits: limits.into(),
         admission: Admission::new(&config.limits),
         auth,

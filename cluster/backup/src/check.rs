@@ -36,6 +36,8 @@ pub fn record(record: &Record) -> Checked {
                 .is_some_and(|target| target.kind.is_some()),
             "the target of a ban",
         ),
+        Record::Role(role) => flotte_cluster_users::check::role(role),
+        Record::User(user) => flotte_cluster_users::check::user(user),
         Record::Part(part) => require(!part.is_empty(), "a part of a message"),
         Record::End(_) | Record::Failed(_) => Ok(()),
     }

@@ -31,6 +31,8 @@ pub struct Contents {
     /// The shared subscriptions that have a queue.
     pub shares: u64,
     pub bans: u64,
+    pub users: u64,
+    pub roles: u64,
     /// The topics, properties and payloads of all retained messages.
     pub retained_bytes: u64,
     /// The number and the bytes of the retained messages that each group would store: see [`Verifier::for_groups`].
@@ -162,6 +164,8 @@ impl Verifier {
                 all.items.queued += one.copies.iter().filter(|copy| !copy.done).count() as u64;
             }
             Record::Ban(_) => all.bans += 1,
+            Record::Role(_) => all.roles += 1,
+            Record::User(_) => all.users += 1,
             Record::Part(_) | Record::End(_) | Record::Failed(_) => {}
         }
     }

@@ -58,6 +58,9 @@ pub enum Error {
     /// The cluster does not take a ban of the backup.
     #[error("a ban cannot be restored: {0}")]
     Ban(String),
+    /// The cluster does not take the users and roles of the backup.
+    #[error("the users cannot be restored: {0}")]
+    Users(String),
     /// This node's disk is full, or a group has no majority with room.
     #[error("the disk of this node is full, or those of a group are: make room, then try again")]
     DiskFull,

@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::check;
 
-/// The highest format version. It adds bans, which an older reader must not ignore.
+/// The highest format version. It adds bans, roles and users, which an older reader must not ignore.
 const FORMAT: u32 = 2;
 const MAGIC: &[u8] = b"flotte backup\n";
 /// Records are far smaller. A record of this size still fits into a log entry.
@@ -61,10 +61,10 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Begins a file that will hold this many bans. Without any, it has format version 1, which all releases read.
-    pub fn new(bans: usize) -> Self {
+    /// Begins a file that will hold this many bans, roles and users. Without any, it has format version 1, which all releases read.
+    pub fn new(newer_records: usize) -> Self {
         let (mut sum, mut out) = (Hasher::new(), BytesMut::from(MAGIC));
-        out.put_u32_le(if bans == 0 { 1 } else { FORMAT });
+        out.put_u32_le(if newer_records == 0 { 1 } else { FORMAT });
         sum.update(&out);
         Self { sum, out }
     }
@@ -102,6 +102,8 @@ enum Next {
     #[default]
     Magic,
     Head,
+    /// Roles and users, or any record.
+    Users,
     Record,
     /// Parts with this many bytes.
     Parts(u64),
@@ -197,8 +199,11 @@ impl Next {
     fn after(self, record: &Record) -> Option<Next> {
         let parts_bytes = match (self, record) {
             (Next::Record, Record::End(_)) => return Some(Next::Nothing),
-            (Next::Head, Record::Head(_))
-            | (Next::Record, Record::Session(_) | Record::Share(_) | Record::Ban(_)) => 0,
+            (Next::Head, Record::Head(_)) | (Next::Users, Record::Role(_) | Record::User(_)) => {
+                return Some(Next::Users);
+            }
+            (Next::Users, _) => return Next::Record.after(record),
+            (Next::Record, Record::Session(_) | Record::Share(_) | Record::Ban(_)) => 0,
             (Next::Record, Record::Retained(message)) => message.parts_bytes,
             (Next::Record, Record::Queued(queued)) => {
                 let message = queued.message.as_ref();

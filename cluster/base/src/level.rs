@@ -100,6 +100,9 @@ impl FeatureLevel {
     /// A reconnect does not prolong the wait of a will for the report of its previous owner.
     pub const BOUNDED_REPORTS: FeatureLevel = FeatureLevel(10);
 
+    /// The meta group holds users and roles.
+    pub const USERS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

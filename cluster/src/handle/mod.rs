@@ -23,6 +23,7 @@ mod share_lane;
 mod shares;
 mod stored;
 mod subscribed;
+mod users;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -42,6 +42,9 @@
   {{- $key := ternary "passwords" $values.auth.key (empty $values.auth.existingSecret) }}
   {{- $_ = set $own "auth.password-file" (dict "file" (printf "/etc/flotte/auth/%s" $key)) }}
 {{- end }}
+{{- if and $values.auth.cluster (not (has "auth.cluster" $plan.extra.paths)) }}
+  {{- $_ = set $own "auth.cluster" dict }}
+{{- end }}
 {{- if and $values.auth.certificate (not (has "auth.certificate" $plan.extra.paths)) }}
   {{- $_ = set $own "auth.certificate" dict }}
 {{- end }}

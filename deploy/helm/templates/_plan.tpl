@@ -68,9 +68,9 @@ What follows from the values, as JSON. Every template reads it, so each one also
 
 {{- $hooks := dict }}
 {{- $auth := $values.auth }}
-{{- $hasMethod := or $auth.certificate $auth.allowAnonymous }}
+{{- $hasMethod := or $auth.cluster $auth.certificate $auth.allowAnonymous }}
 {{- range $extra.paths }}
-  {{- $hasMethod = or $hasMethod (regexMatch "^auth\\.(jwt|http|certificate|password-file)(\\.|$)" .) }}
+  {{- $hasMethod = or $hasMethod (regexMatch "^auth\\.(jwt|http|certificate|cluster|password-file)(\\.|$)" .) }}
 {{- end }}
 {{- range $values.extraEnv }}
   {{- $hasMethod = or $hasMethod (regexMatch "^FLOTTE_AUTH__(JWT|HTTP|PASSWORD_FILE)__" .name) }}

@@ -10,6 +10,7 @@ mod own_rules;
 mod proxies;
 mod service;
 mod shared_logins;
+mod users;
 
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
 use flotte_tests::run::until_blocking;

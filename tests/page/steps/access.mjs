@@ -28,6 +28,7 @@ export const steps = {
         for (const [path, params, ...names] of [
             ["client", { id: "archiver" }, "Close connection", "Ban", "Start trace"],
             ["bans", {}, "Add a ban"],
+            ["users", {}, "Add a user"],
             ["topics", { topic: "config/gateway" }, "Delete"],
             ["publish", {}, "Publish"],
             ["nodes", {}, "Drain n1"],

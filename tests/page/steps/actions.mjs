@@ -23,6 +23,27 @@ export const steps = {
         await (await eventually("the client connects", () => connect(nodes[0], "to-ban"))).endAsync();
     },
 
+    async "a user is added, seen online, disabled and enabled"({ open, nodes }) {
+        const tab = await open();
+        await tab.go("users");
+        await tab.press("Add a user");
+        await tab.fill("User name", "pump-7");
+        await tab.confirm("Add user");
+        await tab.sees("#secrets", /pump-7: \w{32}/);
+        const login = { username: "pump-7", password: await tab.page.locator("#secrets code").innerText() };
+        const client = await connect(nodes[1], "new-pump", login);
+        await tab.go("clients", { user: "pump-7" });
+        await tab.sees("tbody", /new-pump/);
+        await tab.go("users");
+        await tab.press("Disable pump-7");
+        await tab.confirm("Disable user");
+        await eventually("the client is closed", () => !client.connected);
+        await assert.rejects(connect(nodes[1], "new-pump", login));
+        await tab.press("Enable pump-7");
+        await tab.confirm("Enable user");
+        await (await eventually("the client connects", () => connect(nodes[0], "new-pump", login))).endAsync();
+    },
+
     async "a message is published, traced, retained and deleted"({ open, nodes }) {
         const client = await connect(nodes[1], "traced");
         const got = [];

@@ -14,6 +14,7 @@ export const steps = {
         const client = await connect(nodes[1], id);
         await client.subscribeAsync([topic, `$share/<b>/${topic}`]);
         await client.publishAsync(topic, payload, { qos: 1, retain: true });
+        await nodes[0].api("users", "POST", { name: MARKUP });
         await nodes[0].api("bans", "POST", { kind: "user", value: MARKUP, reason: `for ${MARKUP}` });
         const tab = await open();
         const shows = async (...texts) => {
@@ -28,6 +29,7 @@ export const steps = {
             ["subscriptions", { filter: "markup" }, id, topic],
             ["topics", { topic: "markup/#" }, "</pre><script>"],
             ["shares", {}, `$share/<b>/${topic}`, id],
+            ["users", {}, MARKUP],
             ["bans", {}, `for ${MARKUP}`],
             ["live", { filter: "markup/#" }, "watching"],
         ]) {

@@ -15,6 +15,7 @@ const VIEWS = [
     ["client", { id: "prototype-3" }, "Its last attempt to connect was refused"],
     ["why", { client: "control-room", topic: TEMPERATURE }, `control-room gets ${TEMPERATURE}`],
     ["subscriptions", {}, "archiver", "plant/#", "fleet/truck-12/command", "offline"],
+    ["users", {}, "All users"],
     ["bans", {}, "Active bans"],
     ["slow", {}, "archiver"],
     ["topics", { topic: "config/gateway" }, '"serial": 12345678901234567890', "firmware", /Content type\s+application\/json/, /unit\s+metric/],

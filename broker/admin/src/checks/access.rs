@@ -13,6 +13,11 @@ pub(crate) struct Access {
     users: UsersSummary,
     /// `None` if the node has no rules.
     rules: Option<u64>,
+    /// The cluster stores users, but the node lacks `auth.cluster`.
+    #[serde(default)]
+    ignores_users: bool,
+    #[serde(default)]
+    has_cluster_users: bool,
 }
 
 impl Access {
@@ -21,6 +26,9 @@ impl Access {
         Self {
             users: shared.auth.summary(),
             rules: shared.router.acl().rules().map(|rules| rules.digest()),
+            ignores_users: !shared.auth.has_cluster_users()
+                && shared.cluster().read_users(|users| users.user_count() > 0),
+            has_cluster_users: shared.auth.has_cluster_users(),
         }
     }
 }
@@ -34,6 +42,18 @@ pub(crate) fn compare(all: &[(&str, Access)]) -> Vec<Finding> {
         return Vec::new();
     };
     let judge = |&(node, access): &(&str, Access)| {
+        if access.ignores_users
+            || !access.has_cluster_users && all.iter().any(|(_, other)| other.has_cluster_users)
+        {
+            let found =
+                "the node lacks `auth.cluster`, so it ignores the users and roles of the cluster";
+            return Judgement::warn(
+                "access",
+                found,
+                "add the table `[auth.cluster]` to its configuration, and restart it",
+            )
+            .at(node);
+        }
         let mut found = Vec::new();
         if access.users.names != usual.names {
             let (count, usual) = (access.users.count, usual.count);

@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod backup;
+mod changes;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod me;
@@ -9,4 +10,5 @@ pub(crate) mod messages;
 pub(crate) mod monitoring;
 pub(crate) mod openapi;
 pub(crate) mod sparkplug;
+pub(crate) mod users;
 pub(crate) mod why;

@@ -54,8 +54,8 @@ const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
 const BODY_KIB_MAX: usize = 64;
 /// The paths whose requests or responses are streams of any size.
 const STREAMED: [&str; 2] = ["/api/v1/backup", "/api/v1/restore"];
-/// The path whose handler reads a large body itself, after the gate.
-const UPLOADED: &str = "/api/v1/publish";
+/// The paths whose handlers read a large body themselves, after the gate.
+const UPLOADED: [&str; 2] = ["/api/v1/publish", "/api/v1/user-batches"];
 
 /// A stream of any kind, so that the HTTP server is compiled once.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -156,7 +156,7 @@ async fn answer(request: Request, mut routes: Router, state: &Arc<IdleState>) ->
     if STREAMED.contains(&request.uri().path()) {
         return answer_streamed(request, routes, Arc::clone(state)).await;
     }
-    if request.uri().path() == UPLOADED {
+    if UPLOADED.contains(&request.uri().path()) {
         return answer_uploaded(request, routes, state).await;
     }
     let (head, body) = request.into_parts();

@@ -85,6 +85,7 @@ static FILES: LazyLock<Vec<File>> = files![
     "views/slow.js",
     "views/subscriptions.js",
     "views/trace.js",
+    "views/users.js",
     "views/why.js",
     "widgets.css",
     "widgets.js",

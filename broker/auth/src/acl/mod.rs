@@ -4,6 +4,7 @@
 //! Without rules, every check is one branch. With rules, each publisher caches its decisions ([`Rights`]), and deliveries are
 //! checked only for sessions with a partly granted subscription.
 
+mod account;
 mod file;
 mod flotte;
 mod identifiers;
@@ -25,6 +26,8 @@ use flotte_config::acl::{Effect, Format};
 use parking_lot::RwLock;
 
 pub use crate::problem::Problem;
+pub use account::Account;
+pub(crate) use account::StoredRules;
 pub use file::AclFileError;
 pub use own_rules::OwnRules;
 pub use rights::Rights;

@@ -21,7 +21,7 @@ pub struct OwnRules(Box<[Rule]>);
 
 impl OwnRules {
     /// Reads a list of rules. `place` names the rule at a position, such as [`Refusal::Token`]. The error is for the log.
-    pub fn parse(list: &Value, place: fn(usize) -> Refusal) -> Result<Self, String> {
+    pub fn parse(list: &Value, place: impl Fn(usize) -> Refusal) -> Result<Self, String> {
         let items = list.as_array().ok_or("the rules must be a list")?;
         let filters = items.iter().filter_map(|item| item["topics"].as_array());
         if items.len().max(filters.map(Vec::len).sum()) > ITEMS_MAX {
@@ -37,6 +37,17 @@ impl OwnRules {
     pub fn allowing_all() -> Self {
         let all = serde_json::json!([{ "effect": "allow" }]);
         Self::parse(&all, Refusal::Service).expect("the rule is valid")
+    }
+
+    /// Reads the rules that the cluster stores. If this version cannot read them, they deny everything.
+    pub(crate) fn stored(text: &str, place: impl Fn(usize) -> Refusal) -> Self {
+        if text.is_empty() {
+            return Self::default();
+        }
+        let list = serde_json::from_str(text).unwrap_or_default();
+        Self::parse(&list, &place)
+            .or_else(|_| Self::parse(&serde_json::json!([{ "effect": "deny" }]), &place))
+            .expect("the last rule is valid")
     }
 
     /// Whether the first of these rules that matches the publish allows it.

@@ -38,6 +38,7 @@ impl Rights {
     }
 
     /// The client that has these rights.
+    #[inline]
     pub fn subject(&self) -> &Subject {
         &self.subject
     }

@@ -1,6 +1,7 @@
-//! One access rule, from a file, a token or the HTTP service.
+//! One access rule, from a file, a token, the HTTP service, a user or a role.
 
 use std::fmt;
+use std::sync::Arc;
 
 use flotte_config::acl::Effect;
 use flotte_mqtt::QoS;
@@ -42,7 +43,7 @@ pub enum Action {
 pub struct QosSet(u8);
 
 /// The rule that decided, or why none did.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     /// A rule in Flotte's format, by its position in the file, starting at 1.
     Rule(usize),
@@ -52,6 +53,10 @@ pub enum Refusal {
     Token(usize),
     /// A rule that the HTTP service gave to the client, by its position, starting at 1.
     Service(usize),
+    /// A rule of the client's user in the cluster, by its position, starting at 1.
+    User(usize),
+    /// A rule of the role with this name, by its position, starting at 1.
+    Role(Arc<str>, usize),
     /// The user name or client identifier contains `+` or `#`, so Mosquitto patterns grant nothing.
     Wildcard,
     /// No rule matches.
@@ -65,6 +70,8 @@ impl fmt::Display for Refusal {
             Refusal::Line(line) => write!(f, "line {line}"),
             Refusal::Token(place) => write!(f, "rule {place} of the token"),
             Refusal::Service(place) => write!(f, "rule {place} from the HTTP service"),
+            Refusal::User(place) => write!(f, "rule {place} of the user"),
+            Refusal::Role(name, place) => write!(f, "rule {place} of the role {name}"),
             Refusal::Wildcard => f.write_str("patterns grant nothing to a name with `+` or `#`"),
             Refusal::Default => f.write_str("no rule allows it"),
         }

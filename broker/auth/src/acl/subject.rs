@@ -3,20 +3,26 @@
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotte_mqtt::ClientId;
 
+use super::account::Account;
 use super::own_rules::OwnRules;
 use super::who::Names;
 
-/// A client, as rules see it.
-#[derive(Debug, PartialEq)]
+/// A client, as rules see it. Its rights never change: a new subject replaces it.
+#[derive(Debug)]
 pub struct Subject {
     names: Names,
     /// The rules from the client's token or from the HTTP service. They come before those of the file.
     pub own_rules: Option<OwnRules>,
     /// When the login expires, in ms since the Unix epoch.
     pub ends_at_ms: Option<u64>,
+    /// Set if the cluster stores the user.
+    pub account: Option<Arc<Account>>,
+    is_replaced: AtomicBool,
+    is_revoked: AtomicBool,
 }
 
 impl Subject {
@@ -26,7 +32,53 @@ impl Subject {
             names: Names::new(username, client, ip),
             own_rules: None,
             ends_at_ms: None,
+            account: None,
+            is_replaced: AtomicBool::new(false),
+            is_revoked: AtomicBool::new(false),
         }
+    }
+
+    /// The same login with another state of its user.
+    pub fn with_account(&self, account: Option<Arc<Account>>) -> Self {
+        Self {
+            own_rules: self.own_rules.clone(),
+            ends_at_ms: self.ends_at_ms,
+            account,
+            ..Self::new(self.username.clone(), self.client.clone(), self.ip)
+        }
+    }
+
+    /// The epoch of the account, or 0 without one.
+    pub fn user_epoch(&self) -> u64 {
+        self.account.as_ref().map_or(0, |account| account.epoch)
+    }
+
+    /// Whether the session has a newer subject, so that decisions for this one must not be cached.
+    #[inline]
+    pub fn is_replaced(&self) -> bool {
+        self.is_replaced.load(Ordering::Acquire)
+    }
+
+    pub fn mark_replaced(&self) {
+        self.is_replaced.store(true, Ordering::Release);
+    }
+
+    /// Whether the user was disabled or removed after the login.
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
+    }
+
+    pub fn mark_revoked(&self) {
+        self.is_revoked.store(true, Ordering::Release);
+    }
+}
+
+impl PartialEq for Subject {
+    fn eq(&self, other: &Self) -> bool {
+        self.names == other.names
+            && self.own_rules == other.own_rules
+            && self.ends_at_ms == other.ends_at_ms
+            && self.account == other.account
     }
 }
 

@@ -219,7 +219,7 @@ impl Access {
     }
 }
 
-fn read_password(path: &Path) -> Result<Bytes, ClientError> {
+pub(crate) fn read_password(path: &Path) -> Result<Bytes, ClientError> {
     let failed = |error: io::Error| ClientError::Input(path.display().to_string(), error);
     let text = text_file::read(path, PASSWORD_FILE_BYTES_MAX);
     let text = text.map_err(|error| failed(io::Error::other(error)))?;

@@ -2,12 +2,13 @@
 
 use clap::Command;
 
-const HEADINGS: [(&str, &str); 6] = [
+const HEADINGS: [(&str, &str); 7] = [
     ("Health", "status overview doctor ready health"),
     (
         "Clients",
-        "clients sessions subscriptions shares top bans acl sparkplug",
+        "clients sessions subscriptions shares top sparkplug",
     ),
+    ("Access", "users roles bans acl"),
     (
         "Messages",
         "publish retained receivers routes why trace traces bridges device-topics",

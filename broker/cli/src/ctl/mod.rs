@@ -21,6 +21,7 @@ mod sparkplug;
 mod table;
 mod top;
 mod trace;
+mod users;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -146,6 +147,16 @@ enum Command {
     Sparkplug(sparkplug::Arguments),
     /// Publish a message.
     Publish(publish::Arguments),
+    /// Add, change, disable and import the users that the cluster stores.
+    Users {
+        #[command(subcommand)]
+        command: Option<users::UsersCommand>,
+    },
+    /// The access rules that users share.
+    Roles {
+        #[command(subcommand)]
+        command: Option<users::roles::RolesCommand>,
+    },
     /// Keep client identifiers, users or addresses out of the whole cluster.
     Bans {
         #[command(subcommand)]
@@ -179,7 +190,7 @@ enum Command {
     Rebalance,
     /// Change the number of meta voters or of replicas. Waits until no replica moves, and shows where the replicas are.
     Reshape(reshape::Arguments),
-    /// Write the retained messages, durable sessions and bans of the whole cluster to a file. Clients go on meanwhile.
+    /// Write the retained messages, durable sessions, users and bans of the whole cluster to a file. Clients go on meanwhile.
     Backup(backup::Arguments),
     /// Load a backup into an empty cluster of any size. Clients cannot connect meanwhile. An interrupted restore can be repeated.
     Restore(restore::Arguments),
@@ -281,6 +292,8 @@ impl Arguments {
             Command::DeviceTopics { command } => {
                 return device_topics::run(&api, self.json, command);
             }
+            Command::Users { command } => return users::run(&api, self.json, command),
+            Command::Roles { command } => return users::roles::run(&api, self.json, command),
             Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join {
                 address,

@@ -37,8 +37,8 @@ section! {
         file: Option<PathBuf> = None, reload Content;
         /// The format of the file: "flotte", or "mosquitto" (Mosquitto's acl_file, with the same meaning).
         format: Format = Format::Flotte;
-        /// The decision if no rule matches. Unset: "deny" with a file, "allow" without a file. For a client with its own rules,
-        /// from a token or the HTTP service, it is always "deny".
+        /// The decision if no rule matches. Unset: "deny" with a file or `auth.cluster`, else "allow". For a client with its own
+        /// rules, from a token or the HTTP service, it is always "deny".
         default: Option<Effect> = None;
     }
 }

@@ -15,6 +15,8 @@ choice! {
     Method {
         /// Lines of user and hash in a file.
         PasswordFile = "password-file",
+        /// The users that the cluster stores.
+        Cluster = "cluster",
         /// The client's TLS certificate. The listener verifies it.
         Certificate = "certificate",
         /// A signed token as password or user name.
@@ -60,12 +62,15 @@ section! {
     "auth" {
         /// Whether clients without a user name are accepted. Unset: only on loopback, and only if no method is configured.
         allow_anonymous: Option<bool> = None;
-        /// The authentication methods to try, in order. Unset: the configured ones, in the order "password-file", "certificate",
-        /// "jwt", "http".
+        /// The authentication methods to try, in order. Unset: the configured ones, in the order "password-file", "cluster",
+        /// "certificate", "jwt", "http".
         chain: Option<Vec<Method>> = None;
         /// A file of `user:hash` lines, made with `flotte passwd`. bcrypt and mosquitto_passwd's $6$ and $7$ also work. A reload
         /// reads the file again and disconnects the clients of removed users. A changed password applies at the next CONNECT.
         password_file ["password-file.file"]: Option<PathBuf> = None, reload Content;
+        /// Uses the users and roles that `flotte ctl users` and the API store in the cluster. Set it at all nodes. It makes an
+        /// unset `acl.default` "deny". This table has no keys.
+        cluster: Option<Present> = None;
         /// Authenticates clients by certificate. The listener's `tls.identity` selects the user name from the certificate, and
         /// the user name in CONNECT is then ignored. This table has no keys.
         certificate: Option<Present> = None;
@@ -153,10 +158,11 @@ impl Config {
             return chain.clone();
         }
         let password_file = self.password_file.as_ref().map(|_| Method::PasswordFile);
+        let cluster = self.cluster.map(|_| Method::Cluster);
         let certificate = self.certificate.map(|_| Method::Certificate);
         let jwt = self.has_jwt_keys().then_some(Method::Jwt);
         let http = self.http_url.as_ref().map(|_| Method::Http);
-        [password_file, certificate, jwt, http]
+        [password_file, cluster, certificate, jwt, http]
             .into_iter()
             .flatten()
             .collect()
@@ -170,6 +176,11 @@ impl Config {
     /// Whether the HTTP service is asked for logins or for rules.
     pub fn calls_http(&self) -> bool {
         self.has(Method::Http) || self.http_rules_url.is_some()
+    }
+
+    /// Whether roles and disabled users count, also if the chain does not ask the cluster for passwords.
+    pub fn has_cluster_users(&self) -> bool {
+        self.cluster.is_some() || self.has(Method::Cluster)
     }
 
     /// Whether clients may bring their own access rules.

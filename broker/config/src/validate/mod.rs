@@ -114,7 +114,9 @@ impl Checked<'_> {
             self.warnings
                 .push("acl.format is set without acl.file: there are no rules".into());
         }
-        let has_rules = acl.file.is_some() || self.config.auth.gives_rules();
+        let has_rules = acl.file.is_some()
+            || self.config.auth.gives_rules()
+            || self.config.auth.has_cluster_users();
         if !has_rules && acl.effective_default() == crate::acl::Effect::Deny {
             self.warnings.push(
                 "acl.default is \"deny\" and there is no acl.file: no client may do anything"

@@ -17,6 +17,19 @@ use crate::notices::Cause;
 use crate::session::{Session, Signal, Wake, wall_ms};
 use crate::state::Shared;
 
+/// An allowed subscription. If rules grant its whole filter, this holds the subject and their generation.
+pub(super) struct Grant(Option<(Arc<Subject>, u32)>);
+
+impl Grant {
+    /// The value for [`Session::note_grant`]. Call it under the lock of the subscriptions: a later change of the user then sees
+    /// the subscription.
+    pub(super) fn generation(self) -> u32 {
+        self.0
+            .filter(|(subject, _)| !subject.is_replaced())
+            .map_or(0, |(_, generation)| generation)
+    }
+}
+
 impl Connection {
     /// Tells whether the ACL allows this publish.
     pub(super) fn may_publish(&mut self, publish: &Publish, topic: &TopicName) -> bool {
@@ -25,7 +38,14 @@ impl Connection {
             return true;
         }
         let rights = match &mut self.rare.get_or_insert_default().rights {
-            Some(rights) => rights,
+            Some(rights) => {
+                if rights.subject().is_replaced()
+                    && let Some(subject) = self.session.subject()
+                {
+                    **rights = Rights::new(subject);
+                }
+                rights
+            }
             none => {
                 // A session always has a subject while the ACL is on.
                 let Some(subject) = self.session.subject() else {
@@ -84,17 +104,18 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks a subscription against the ACL. Returns the generation of the rules if they grant the whole filter, and `None` if
-    /// they deny it. Returns 0 if they grant only a part, or if there are no rules.
-    pub(super) fn grant(&self, filter: &SubscriptionFilter, qos: QoS) -> Option<u32> {
+    /// Checks a subscription against the ACL. Returns `None` if the rules deny it.
+    pub(super) fn grant(&self, filter: &SubscriptionFilter, qos: QoS) -> Option<Grant> {
         let Some(rules) = self.worker.shared.router.acl().rules() else {
-            return Some(0);
+            return Some(Grant(None));
         };
         let subject = self.session.subject();
-        let granted = subject.and_then(|subject| rules.granted(&subject, &filter.filter, qos));
+        let granted = subject
+            .as_ref()
+            .and_then(|subject| rules.granted(subject, &filter.filter, qos));
         match granted {
-            Some(Granted::Whole) => Some(rules.generation()),
-            Some(Granted::Partly) => Some(0),
+            Some(Granted::Whole) => Some(Grant(subject.zip(Some(rules.generation())))),
+            Some(Granted::Partly) => Some(Grant(None)),
             None => {
                 let why = |rules: &Rules, subject: &Subject| {
                     rules.refusal_to_subscribe(subject, &filter.filter, qos)
@@ -111,12 +132,21 @@ impl Connection {
 /// Makes the connecting client the ACL subject of the session.
 pub(super) fn attach(
     shared: &Shared,
-    session: &Session,
+    session: &Arc<Session>,
     subject: &Arc<Subject>,
     proof: Proof,
     signal: &Signal,
 ) {
+    let has_users = shared.auth.has_cluster_users();
+    if has_users {
+        // A session that this node has kept may have had another user.
+        shared.user_sessions.remove(session);
+    }
     shared.router.set_subject(session, Arc::clone(subject));
+    if has_users {
+        shared.user_sessions.insert(session);
+        crate::users::refresh(shared, session);
+    }
     let rules = shared.router.acl().rules();
     let may_connect = rules.is_none_or(|rules| rules.may_connect(subject));
     if !may_connect || !shared.auth.user_exists(subject.username.as_deref(), proof) {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use bytes::{Bytes, BytesMut};
 use flotte_auth::acl::Subject;
+use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{MessageAuthor, OutboxMessage};
 use flotte_config::listener::Config as Listener;
 use flotte_mqtt::reason::ReasonCode;
@@ -74,20 +75,34 @@ pub(super) fn checked(
 
 /// Adds the author to a will, because the ACL checks the will again when it is published.
 pub(super) fn with_author(
+    shared: &Shared,
     will: OutboxMessage,
     topic: &TopicName,
     subject: &Subject,
 ) -> OutboxMessage {
     let qos = qos_from(will.qos).unwrap_or(QoS::AtMostOnce);
     let own_rules = subject.own_rules.as_ref();
-    if own_rules.is_some_and(|own| own.allow_publish(subject, topic, qos, will.retain)) {
-        // The client's own rules come first and never change, so no later check could decide otherwise.
-        return will;
-    }
+    // The client's own rules come first and never change, so only a revoked user could stop such a will.
+    let is_allowed =
+        own_rules.is_some_and(|own| own.allow_publish(subject, topic, qos, will.retain));
     OutboxMessage {
-        author: Some(author_of(subject)),
+        author: if is_allowed {
+            author_of_allowed(shared, subject)
+        } else {
+            Some(author_of(subject))
+        },
         ..will
     }
+}
+
+/// The author of a will that no rule can stop. It is needed only where users can be revoked.
+pub(super) fn author_of_allowed(shared: &Shared, subject: &Subject) -> Option<MessageAuthor> {
+    let is_revocable =
+        shared.auth.has_cluster_users() && shared.cluster().feature_level() >= FeatureLevel::USERS;
+    is_revocable.then(|| MessageAuthor {
+        is_allowed: true,
+        ..author_of(subject)
+    })
 }
 
 pub(super) fn author_of(subject: &Subject) -> MessageAuthor {
@@ -95,6 +110,8 @@ pub(super) fn author_of(subject: &Subject) -> MessageAuthor {
         user: subject.username.as_deref().map(Into::into),
         address: subject.ip.map(address_bytes).unwrap_or_default(),
         has_own_rules: subject.own_rules.is_some(),
+        user_epoch: subject.user_epoch(),
+        is_allowed: false,
     }
 }
 

@@ -28,15 +28,34 @@ impl Router {
         if let Some(rules) = self.acl.rules() {
             for session in sessions {
                 session.reauthorize(&rules);
-                session
-                    .stored()
-                    .into_iter()
-                    .for_each(Durable::recheck_queue);
-                self.withdraw_denied(session, &rules);
-                // A member joins again, so that the queue gives it messages after a return, and forgets what it has refused.
-                self.join_shares(session, &session.shares());
+                self.recheck_queues(session, &rules);
             }
         }
+    }
+
+    /// Like [`Router::rules_changed`], for one session whose user has other rights now.
+    pub fn subject_changed(self: &Arc<Self>, session: &Arc<Session>) {
+        if let Some(rules) = self.acl.rules() {
+            self.recheck_subscriptions(session, &rules);
+            self.recheck_queues(session, &rules);
+        }
+    }
+
+    fn recheck_subscriptions(&self, session: &Session, rules: &Rules) {
+        session.reauthorize(rules);
+        for (filter, _) in session.subscriptions().lock().iter() {
+            self.epochs.touch(&filter.filter);
+        }
+    }
+
+    fn recheck_queues(self: &Arc<Self>, session: &Arc<Session>, rules: &Rules) {
+        session
+            .stored()
+            .into_iter()
+            .for_each(Durable::recheck_queue);
+        self.withdraw_denied(session, rules);
+        // A member joins again, so that the queue gives it messages after a return, and forgets what it has refused.
+        self.join_shares(session, &session.shares());
     }
 
     /// Sets the ACL subject of a session, which may differ from the previous subject. Call this before the output is connected,
@@ -53,10 +72,7 @@ impl Router {
         if is_other {
             // The previous connection may still be open. Detach it, so that its in-flight messages are checked too.
             session.output().lock().disconnect();
-            session.reauthorize(&rules);
-            for (filter, _) in session.subscriptions().lock().iter() {
-                self.epochs.touch(&filter.filter);
-            }
+            self.recheck_subscriptions(session, &rules);
         }
         self.withdraw_denied(session, &rules);
     }

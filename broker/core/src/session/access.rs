@@ -17,6 +17,26 @@ impl Session {
         (rare.subject.replace(subject), checked)
     }
 
+    /// Gives the connection other rights, unless the subject is no longer `former`.
+    pub fn replace_subject(&self, former: &Arc<Subject>, new: Subject) -> bool {
+        let mut attachment = self.attachment.lock();
+        let current = attachment
+            .rare
+            .as_mut()
+            .and_then(|rare| rare.subject.as_mut());
+        let Some(current) = current.filter(|current| Arc::ptr_eq(current, former)) else {
+            return false;
+        };
+        former.mark_replaced();
+        *current = Arc::new(new);
+        true
+    }
+
+    /// Tells whether the client's user was disabled or removed after its login.
+    pub fn is_revoked(&self) -> bool {
+        self.subject().is_some_and(|subject| subject.is_revoked())
+    }
+
     pub fn subject(&self) -> Option<Arc<Subject>> {
         let attachment = self.attachment.lock();
         attachment.rare.as_ref()?.subject.clone()
@@ -49,7 +69,12 @@ impl Session {
                 .and_then(|subject| rules.granted(subject, &filter.filter, options.qos));
             granted == Some(Granted::Whole)
         });
-        let under = if all { rules.generation() } else { 0 };
+        let is_current = subject.is_none_or(|subject| !subject.is_replaced());
+        let under = if all && is_current {
+            rules.generation()
+        } else {
+            0
+        };
         self.granted.store(under, Ordering::Release);
     }
 }

@@ -6,6 +6,7 @@ mod connect_budget;
 mod departures;
 mod listeners;
 mod rebalancing;
+mod user_sessions;
 
 pub use bridges::{
     ASKS_FOR_CLUSTER, BridgeStatus, Bridges, NAMES_CLUSTER, RemoteStatus, SEND_LATER, Way, lock_id,
@@ -15,6 +16,7 @@ pub use connect_budget::{PendingConnect, PendingConnects};
 pub use departures::{Departure, Departures};
 pub use listeners::{ListenerInfo, Listeners};
 pub use rebalancing::Rebalancing;
+pub use user_sessions::UserSessions;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -48,6 +50,7 @@ pub struct Shared {
     pub router: Arc<Router>,
     /// The sessions of this node.
     pub registry: Registry,
+    pub user_sessions: UserSessions,
     /// The limits of each new session. A reload changes them.
     pub limits: parking_lot::RwLock<Limits>,
     /// Limits connections and publish rates.
@@ -190,6 +193,9 @@ impl Shared {
     /// queued messages are dropped and counted.
     pub fn end_session(self: &Arc<Self>, session: &Arc<Session>) {
         if self.registry.remove(session) {
+            if self.auth.has_cluster_users() {
+                self.user_sessions.remove(session);
+            }
             self.router.forget(session);
             let mut output = session.output().lock();
             let shared = output.take_undelivered_shared(|_| true);

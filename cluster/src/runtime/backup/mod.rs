@@ -7,4 +7,5 @@ pub mod needs;
 pub mod replica;
 pub mod restorer;
 mod steps;
+mod users;
 pub mod writer;

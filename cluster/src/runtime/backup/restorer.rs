@@ -25,10 +25,10 @@ use flotte_proto::{
 use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
 
-use super::bans;
 use super::lanes::RestoredLanes;
 use super::large::Large;
 use super::steps::{Attempt, Proposed, Survey, committed};
+use super::{bans, users};
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
@@ -109,10 +109,17 @@ impl Restorer {
             let (file, mut left_out) = (Arc::new(file), None);
             if self.survey.meta.stage() != Stage::Sealed {
                 bans::check_budget(&self.node, Reader::new(&file, &AtomicU64::new(0))).await?;
+                users::check_budget(&self.node, Reader::new(&file, &AtomicU64::new(0))).await?;
                 let epochs = self.begin().await?;
                 // No pattern is declared during a restore, so this replica now learns all of them.
                 let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
                 self.node.meta_applied(index).await;
+                users::restore(
+                    &self.node,
+                    &self.attempt.incarnation,
+                    Reader::new(&file, &AtomicU64::new(0)),
+                )
+                .await?;
                 let loader = Loader {
                     node: &self.node,
                     attempt: &self.attempt,
@@ -355,6 +362,8 @@ impl Loader<'_> {
             }
             Record::Head(_)
             | Record::Ban(_)
+            | Record::Role(_)
+            | Record::User(_)
             | Record::Part(_)
             | Record::End(_)
             | Record::Failed(_) => (Vec::new(), None, |items| &mut items.queued),

@@ -3,7 +3,7 @@
 //! 1. One replica of each session group starts a watch, and waits until its outbox has enqueued what it holds.
 //! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
 //! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, and its retained messages.
-//!    Then those of the meta group are copied, and the bans.
+//!    Then those of the meta group are copied, and the users and bans.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use flotte_cluster_base::task::spawn;
 use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::MOVES;
 use flotte_cluster_state::meta::Retained;
+use flotte_cluster_users::Users;
 use flotte_proto::backup_record::Record;
 use flotte_proto::backup_request::Step;
 use flotte_proto::envelope::Body;
@@ -57,12 +58,17 @@ pub async fn write_backup(
         head,
         sources: Mutex::default(),
     };
-    let (bans, retained) = writer.keeping(writer.capture()).await?;
+    let (users, bans, retained) = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let mut encoder = Encoder::new(bans.len());
+        let mut encoder = Encoder::new(users.role_count() + users.user_count() + bans.len());
         let retained = retained.into_iter().flat_map(retained_records);
-        let of_meta = Box::new(bans.into_iter().map(Ok).chain(retained));
+        let of_meta = Box::new(
+            super::users::records(users)
+                .chain(bans)
+                .map(Ok)
+                .chain(retained),
+        );
         let written = writer.keeping(writer.write(of_meta, &mut encoder, &out));
         let written = tokio::select! {
             biased;
@@ -111,8 +117,8 @@ impl Writer {
         }
     }
 
-    /// Runs the three rounds. Returns the bans and the retained messages.
-    async fn capture(&self) -> Result<(Vec<Record>, Vec<Retained>), Error> {
+    /// Runs the three rounds. Returns the users, the bans and the retained messages.
+    async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
         let groups = || self.incarnation.groups();
         self.check_no_restore().await?;
         try_join_all(groups().map(|group| self.watch(group))).await?;
@@ -134,7 +140,12 @@ impl Writer {
         let node = Arc::clone(&self.node);
         let copy = move || {
             let retained = node.meta.read().retained().tree().clone();
-            (bans::records(&node), retained.iter().cloned().collect())
+            let users = node.meta.read().users().clone();
+            (
+                users,
+                bans::records(&node),
+                retained.iter().cloned().collect(),
+            )
         };
         spawn_blocking(copy).await.map_err(|_| Error::NotServing)
     }

@@ -200,15 +200,17 @@ fn check_newcomer<'a>(
     Ok(())
 }
 
-/// Every member holds the retained messages of the meta group. A node that is too small for them would stop new ones at all nodes.
+/// Every member holds the retained messages and users of the meta group. A node that is too small for them would stop new ones at all nodes.
 /// One of a similar size may join a full cluster.
 pub(super) fn check_memory(budget: u64, meta: &MetaState) -> Result<(), String> {
     let is_smaller = meta
         .retained_budget()
         .is_some_and(|least| is_larger(least.bytes, budget));
-    if is_smaller && (1..meta.retained().memory()).contains(&budget) {
+    let (needed, what) =
+        (meta.retained().memory(), "retained messages").max((meta.users().memory(), "users"));
+    if is_smaller && (1..needed).contains(&budget) {
         return Err(format!(
-            "the retained messages need more than the {budget} bytes that this node has for them: give it more memory, or raise its `limits.memory_high_water`"
+            "the {what} need more than the {budget} bytes that this node has for them: give it more memory, or raise its `limits.memory_high_water`"
         ));
     }
     Ok(())

@@ -53,6 +53,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {
             FeatureLevel::ZONES
         }
+        Command::ChangeUsers(_) => FeatureLevel::USERS,
         Command::SetClientsBudget(_) => FeatureLevel::SHARED_QUOTAS,
         Command::SetRetainedBudget(_) => FeatureLevel::EXACT_QUEUES,
     }
@@ -82,6 +83,12 @@ pub fn check(command: &Command) -> Result<(), String> {
             None => Ok(()),
         },
         Command::Restore(restore) => check::command(restore),
+        Command::ChangeUsers(command) => flotte_cluster_users::check::command(
+            command
+                .change
+                .as_ref()
+                .ok_or("ChangeUsers without a change")?,
+        ),
         Command::AddBan(add) => Ban::starting(add.clone(), 0).map(drop),
         Command::RemoveBan(remove) => BanTarget::from_wire(remove.target.clone()).map(drop),
         _ => Ok(()),

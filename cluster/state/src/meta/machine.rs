@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
+use flotte_cluster_users::Changed;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
 use super::state::{Effects, MetaState};
+use super::users::UserNews;
 use crate::comparisons::Comparisons;
 use crate::entries::VoidLog;
 use crate::snapshot;
@@ -88,6 +90,7 @@ pub struct MetaMachine {
     share_changes: ShareChanges,
     /// Notified when a ban may have been added.
     new_bans: Notify,
+    pub(super) user_news: UserNews,
     voids: VoidLog,
     comparisons: Arc<Comparisons>,
 }
@@ -112,6 +115,7 @@ impl Default for MetaMachine {
             membership: watch::channel(0).0,
             share_changes: ShareChanges::default(),
             new_bans: Notify::new(),
+            user_news: UserNews::default(),
             voids: VoidLog::default(),
             comparisons: Arc::default(),
         }
@@ -226,6 +230,7 @@ impl Machine for MetaMachine {
         let mut state = self.state.write();
         let reply = state.apply(index, term, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
+        self.user_news.add(std::mem::take(&mut effects.users));
         drop(state);
         self.voids.log(GroupId::META, index, &effects.void);
         // A replica carries no time while it replays its log. Those comparisons are over.
@@ -250,16 +255,19 @@ impl Machine for MetaMachine {
     fn live_bytes(&self) -> u64 {
         let state = self.state.read();
         let retained = state.retained();
-        retained.bytes() + RETAINED_OVERHEAD * retained.len() as u64
+        retained.bytes() + RETAINED_OVERHEAD * retained.len() as u64 + state.users().memory()
     }
 
     fn restore(&self, _index: u64, data: &mut dyn Read) -> Result<(), RestoreError> {
         let mut state = MetaState::default();
-        let take = |record| state.restore_beside(record, self.read().retained());
+        let take = |record| state.restore_beside(record, &self.read());
         snapshot::read_records(data, take).map_err(|e| RestoreError::Format(e.to_string()))?;
         state.restored().map_err(RestoreError::Format)?;
         self.time.moved_to(state.time_ms());
-        let former = std::mem::replace(&mut *self.state.write(), state);
+        let mut current = self.state.write();
+        let former = std::mem::replace(&mut *current, state);
+        self.user_news.add(Changed::All);
+        drop(current);
         // Drop the old state outside the lock, because it may be large.
         drop(former);
         *self.share_changes.changed.lock() = None;

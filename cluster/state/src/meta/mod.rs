@@ -1,4 +1,4 @@
-//! Group 0: members, routes, retained messages, bans and placement, as a replicated state machine.
+//! Group 0: members, routes, retained messages, bans, users and placement, as a replicated state machine.
 
 mod admission;
 mod ban;
@@ -28,6 +28,7 @@ mod state;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod users;
 
 pub use ban::{Ban, BanTarget, IpNetwork};
 pub use bans::Bans;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::machine::FrozenState;
+use flotte_cluster_users::Users;
 use flotte_mqtt::topic::NameTree;
 use flotte_proto::{AssemblyRecord, DigestPart, MetaHead, MetaRecord, RetainedRecord, meta_record};
 
@@ -34,12 +35,13 @@ enum Of {
     Assembly(AssemblyRecord),
 }
 
-/// A point-in-time copy of the state. It shares the fences, the routes, the retained messages and the buffers of partial messages with the
+/// A point-in-time copy of the state. It shares the fences, the routes, the users, the retained messages and the buffers of partial messages with the
 /// state. They become records only when the snapshot is written.
 pub(super) struct Frozen {
     records: Vec<MetaRecord>,
     fences: FrozenFences,
     routes: FrozenRoutes,
+    users: Users,
     assemblies: Vec<(AssemblyRecord, Held)>,
     retained: NameTree<Retained>,
 }
@@ -52,6 +54,12 @@ impl Frozen {
         }
         self.routes
             .emit(|route| put(whole(meta_record::Record::Route(route))))?;
+        for role in self.users.roles("") {
+            put(whole(meta_record::Record::Role(role)))?;
+        }
+        for user in self.users.into_records() {
+            put(whole(meta_record::Record::User(user)))?;
+        }
         for (record, held) in self.assemblies {
             assembly_records(record, held).try_for_each(&mut put)?;
         }
@@ -72,6 +80,7 @@ impl Frozen {
                 Some(R::Route(_)) => "routes",
                 Some(R::Retained(_) | R::PayloadPart(_)) => "retained messages",
                 Some(R::Ban(_)) => "bans",
+                Some(R::Role(_) | R::User(_)) => "users",
                 Some(R::Proposer(proposer)) => {
                     proposer.replies.clear();
                     "bookkeeping"
@@ -109,6 +118,7 @@ impl MetaState {
             records: self.small_records(),
             fences: self.fences.freeze(),
             routes: self.routes.freeze(),
+            users: self.users.clone(),
             assemblies: self.assemblies.records().collect(),
             retained: self.retained.tree().clone(),
         }
@@ -141,21 +151,21 @@ impl MetaState {
 
     /// Restores one snapshot record. Restoring must start from the default state.
     pub fn restore(&mut self, record: MetaRecord) -> Result<(), String> {
-        self.restore_beside(record, &RetainedSet::default())
+        self.restore_beside(record, &MetaState::default())
     }
 
-    /// Like `restore`, while another state is in memory. Both share the retained messages that are equal.
+    /// Like `restore`, while another state is in memory. Both share the retained messages and users that are equal.
     pub(super) fn restore_beside(
         &mut self,
         record: MetaRecord,
-        other: &RetainedSet,
+        other: &MetaState,
     ) -> Result<(), String> {
         use meta_record::Record as R;
         let record = record
             .record
             .ok_or("snapshot record from a newer version")?;
         if let R::PayloadPart(part) = record {
-            return self.restore_part(&part, other);
+            return self.restore_part(&part, &other.retained);
         }
         self.restored()?;
         match record {
@@ -184,12 +194,14 @@ impl MetaState {
             }
             R::EndedQueue(record) => self.ended_queues.restore(record),
             R::Ban(record) => self.bans.restore(record)?,
+            R::Role(record) => self.users.restore_role(&record)?,
+            R::User(record) => self.users.restore_user(&record, &other.users)?,
             R::Route(record) => self.routes.restore(record)?,
             R::Retained(record) if record.payload_bytes > 0 => {
                 let bytes = record.payload_bytes;
                 self.expect_parts(Of::Retained(record), bytes)?;
             }
-            R::Retained(record) => self.restore_retained(record, None, other)?,
+            R::Retained(record) => self.restore_retained(record, None, &other.retained)?,
             R::Assembly(record) if record.held_bytes > 0 => {
                 let bytes = record.held_bytes;
                 self.expect_parts(Of::Assembly(record), bytes)?;

@@ -10,7 +10,7 @@ use super::placement::ReplicaSet;
 use super::shares::QueueRoute;
 
 impl MetaMachine {
-    /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages, bans of
+    /// Makes `founder` the only member, with all replicas. The state goes on at `index`. It keeps retained messages, users, bans of
     /// clients and settings. It drops all routes, because the replicas of the session groups may be ahead of it, behind it, or lost.
     pub fn recover(&self, founder: Member, index: u64) {
         let state = &mut *self.state.write();

@@ -1,10 +1,11 @@
-//! State machine of group 0: members, routes, retained messages, bans, placement. A pure function of state and entry.
+//! State machine of group 0: members, routes, retained messages, bans, users, placement. A pure function of state and entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_users::{Changed, Users};
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, BatchReply, ClusterSettings, EntryReply, Member, Replies, batch_reply};
@@ -52,6 +53,7 @@ pub struct Effects {
     pub share_changes: Vec<SubscriptionFilter>,
     /// A ban may have been added.
     pub bans: bool,
+    pub users: Changed,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
     /// The entry asks for a digest, or names one.
@@ -76,6 +78,7 @@ pub struct MetaState {
     pub(super) devices: DevicePatterns,
     /// The clients that may not connect.
     pub(super) bans: Bans,
+    pub(super) users: Users,
     /// Partial payloads of retained messages.
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of outbox messages that were retained, or rejected for lack of capacity.
@@ -216,6 +219,7 @@ impl MetaState {
                 return self.bans.handle_add(add, self.time_ms);
             }
             C::RemoveBan(remove) => return self.bans.handle_remove(remove, self.time_ms),
+            C::ChangeUsers(change) => return Ok(self.change_users(change, effects)),
             C::Join(join) => return Ok(self.join(join)),
             C::Draining(draining) => {
                 let member = self.members.entry(from.node);

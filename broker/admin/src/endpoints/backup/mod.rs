@@ -48,6 +48,7 @@ pub(crate) fn refusal(title: &str, error: &Error) -> Response {
         | Error::Unfinished
         | Error::NotEmpty { .. }
         | Error::Ban(_)
+        | Error::Users(_)
         | Error::Repeated
         | Error::Sealed(_)
         | Error::Superseded => StatusCode::CONFLICT,

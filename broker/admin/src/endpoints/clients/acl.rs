@@ -32,7 +32,7 @@ pub(crate) async fn test(
         qos: query.qos,
         retain: query.retain,
     };
-    let here = subject_of(&ask, query.ip).and_then(|who| decide(shared, &who, &ask));
+    let here = subject_of(shared, &ask, query.ip).and_then(|who| decide(shared, &who, &ask));
     let mut here = match here {
         Ok(decision) => decision,
         Err(why) => return problem(StatusCode::BAD_REQUEST, "Invalid test", &why),
@@ -67,15 +67,15 @@ pub(crate) fn of_connected(shared: &Shared, ask: &AclTest) -> Option<AclDecision
     // A session has no subject on a node without rules.
     let who = session
         .subject()
-        .or_else(|| subject_of(ask, info.address).ok().map(Into::into))?;
+        .or_else(|| subject_of(shared, ask, info.address).ok().map(Into::into))?;
     decide(shared, &who, ask).ok()
 }
 
-fn subject_of(ask: &AclTest, ip: Option<IpAddr>) -> Result<Subject, String> {
+fn subject_of(shared: &Shared, ask: &AclTest, ip: Option<IpAddr>) -> Result<Subject, String> {
     let client =
         ClientId::try_from(ask.client.as_str()).map_err(|error| format!("client: {error}"))?;
     let user = Some(ask.user.as_str()).filter(|user| !user.is_empty());
-    Ok(Subject::new(user.map(Into::into), client, ip))
+    Ok(Subject::new(user.map(Into::into), client, ip).with_account(shared.auth.account(user)))
 }
 
 fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, String> {
@@ -113,6 +113,13 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
         let rule = name(rules.refusal_to_connect(who), who);
         notes.push(format!("{rule} does not let this client connect"));
     }
+    if is_disabled(who) {
+        return Ok(AclDecision {
+            allowed: false,
+            rule: "the user is disabled".into(),
+            notes,
+        });
+    }
     let (allowed, rule) = decided.unwrap_or((true, Refusal::Default));
     Ok(AclDecision {
         allowed,
@@ -146,6 +153,12 @@ fn decide_subscription(
     let exceptions = rules.exceptions(who, filter, qos).into_iter();
     notes.extend(exceptions.map(|rule| format!("{} denies some of its topics", name(rule, who))));
     (true, allowing)
+}
+
+pub(crate) fn is_disabled(who: &Subject) -> bool {
+    who.account
+        .as_ref()
+        .is_some_and(|account| account.is_disabled)
 }
 
 /// Names a deciding rule for operators.

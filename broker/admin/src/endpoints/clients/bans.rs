@@ -7,15 +7,14 @@ use axum::response::{IntoResponse, Response};
 use flotte_api::bans as model;
 use flotte_api::bans::{BanKind, BanQuery, NewBan};
 use flotte_api::page::{Page, PageQuery};
-use flotte_cluster::handle::Refused;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::meta::{Ban, BanTarget, Bans, IpNetwork};
 use flotte_config::network::Network;
-use flotte_core::state::Shared;
 use metrics::counter;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
+use crate::endpoints::changes::{obstacle, unconfirmed};
 use crate::problem::problem;
 use crate::queries;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
@@ -71,7 +70,7 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewBan>)
     if new.duration_s == Some(0) {
         return invalid("`duration_s` must be at least 1: leave it out for a ban without an end");
     }
-    if let Some(obstacle) = obstacle(shared) {
+    if let Some(obstacle) = obstacle(shared, "bans", FeatureLevel::BANS) {
         return obstacle;
     }
     let duration_s = new.duration_s.unwrap_or(0);
@@ -103,7 +102,7 @@ pub(crate) async fn remove(
         Ok(target) => target,
         Err(why) => return invalid(&why),
     };
-    if let Some(obstacle) = obstacle(&context.shared) {
+    if let Some(obstacle) = obstacle(&context.shared, "bans", FeatureLevel::BANS) {
         return obstacle;
     }
     match context.shared.cluster().remove_ban(&target).await {
@@ -156,29 +155,4 @@ pub(crate) fn shown(ban: Ban) -> model::Ban {
 
 fn invalid(detail: &str) -> Response {
     problem(StatusCode::BAD_REQUEST, "Invalid ban", detail)
-}
-
-/// Tells why this node cannot change bans now.
-fn obstacle(shared: &Shared) -> Option<Response> {
-    if !shared.cluster().lease().held() {
-        let detail = "this node has no lease, so nothing was changed: ask another node, and see `flotte ctl status`";
-        let status = StatusCode::SERVICE_UNAVAILABLE;
-        return Some(problem(status, "Not changed", detail));
-    }
-    let (level, needed) = (shared.cluster().feature_level(), FeatureLevel::BANS);
-    (level < needed).then(|| {
-        let detail = format!(
-            "bans need feature level {needed}, but some members support only {level}: upgrade them; `flotte ctl nodes` shows which"
-        );
-        problem(StatusCode::CONFLICT, "Not yet", &detail)
-    })
-}
-
-fn unconfirmed(refused: Refused) -> Response {
-    let status = match refused {
-        Refused::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    let detail = format!("{refused}, and the change may still take effect: repeat the request");
-    problem(status, "Not confirmed", &detail)
 }

@@ -102,9 +102,15 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
     let away = cluster.led_sessions().into_iter().map(|led| led.sums.away);
     let sessions = connected + usize::try_from(away.sum::<u64>()).unwrap_or(usize::MAX);
     let retained = plan.retained;
-    if !asked.force && sessions + retained > 0 {
+    let users = cluster.read_users(|users| users.user_count() + users.role_count());
+    if !asked.force && sessions + retained + users > 0 {
+        let users = if users > 0 {
+            format!("{users} users or roles, ")
+        } else {
+            String::new()
+        };
         let detail = format!(
-            "this node holds {retained} retained messages and {sessions} durable sessions, and would lose them by joining \
+            "this node holds {users}{retained} retained messages and {sessions} durable sessions, and would lose them by joining \
              (its data is set aside, not deleted): use --force to join anyway"
         );
         return problem(StatusCode::CONFLICT, "Refused", &detail);

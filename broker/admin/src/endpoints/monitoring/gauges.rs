@@ -48,7 +48,7 @@ pub(crate) fn record(shared: &Shared) {
         .map_or(0, |(.., bytes)| *bytes);
     gauge!("flotte_retained_memory_bytes").set(status.retained_memory as f64);
     gauge!("flotte_retained_memory_limit_bytes").set(budget as f64);
-    gauge!("flotte_bans").set(shared.cluster().ban_count() as f64);
+    access(shared);
     let coming = status.retained_coming;
     gauge!("flotte_retained_coming_messages").set(coming.0 as f64);
     gauge!("flotte_retained_coming_bytes").set(coming.1 as f64);
@@ -84,6 +84,15 @@ pub(crate) fn record(shared: &Shared) {
         gauge!("flotte_proposer_commands", "group" => label.clone()).set(pending.commands as f64);
         gauge!("flotte_proposer_bytes", "group" => label).set(pending.bytes as f64);
     }
+}
+
+fn access(shared: &Shared) {
+    let cluster = shared.cluster();
+    gauge!("flotte_bans").set(cluster.ban_count() as f64);
+    let (count, memory) = cluster.read_users(|users| (users.user_count(), users.memory()));
+    gauge!("flotte_users").set(count as f64);
+    gauge!("flotte_users_memory_bytes").set(memory as f64);
+    gauge!("flotte_users_memory_limit_bytes").set(cluster.users_memory_max() as f64);
 }
 
 /// Sets the budget for backlogs, and the time until a queue is full.

@@ -93,10 +93,10 @@ impl Document {
         let path = format!("{BASE}{path}");
         let role = needed_role(&method.parse().expect("a method"), &path);
         let mut parameters = Vec::new();
-        if path.contains("{id}") {
+        if let Some(name) = path.split(['{', '}']).nth(1) {
             let schema = json!({ "type": "string", "minLength": 1 });
             let about = "Percent-encoded.";
-            parameters.push(json!({ "name": "id", "in": "path", "required": true, "schema": schema, "description": about }));
+            parameters.push(json!({ "name": name, "in": "path", "required": true, "schema": schema, "description": about }));
         }
         let json = &mut self.paths[path][method.to_lowercase()];
         *json = json!({

@@ -24,6 +24,7 @@ use flotte_api::status::{SessionGroup, Status};
 use flotte_api::subscriptions::{
     Receiver, ReceiversQuery, Routes, Share, Subscription, SubscriptionsQuery,
 };
+use flotte_api::users::{SetRole, SetUser, User, UserBatch, UserBatchResult, UserRole, UsersQuery};
 use flotte_api::why::{AclTest, AclTestQuery, Why, WhyQuery};
 use serde_json::Value;
 
@@ -37,6 +38,7 @@ pub(super) fn describe(api: &mut Document) {
     messages(api);
     device_topics(api);
     bans(api);
+    users(api);
     traces(api);
     backups(api);
 }
@@ -263,6 +265,55 @@ fn bans(api: &mut Document) {
         .query::<BanQuery>()
         .done()
         .errors(&[404, 409, 503, 504]);
+}
+
+fn users(api: &mut Document) {
+    const OF_SETTING: &[u16] = &[409, 503, 504, 507];
+    const OF_REMOVING: &[u16] = &[404, 409, 503, 504];
+    api.tag(
+        "users",
+        "Users and roles. Every node obeys a change before it is answered.",
+    );
+    api.add("GET /users", "listUsers", "The users, by name")
+        .query::<UsersQuery>()
+        .ok::<Page<User>>();
+    api.add("POST /users", "setUser", "Create or change a user")
+        .body::<SetUser>()
+        .answer::<User>(200, "The user was changed")
+        .answer::<User>(201, "The user is new")
+        .errors(OF_SETTING);
+    api.add("GET /users/{name}", "getUser", "One user")
+        .ok::<User>()
+        .errors(&[404]);
+    api.add("DELETE /users/{name}", "removeUser", "Remove a user")
+        .done()
+        .errors(OF_REMOVING);
+    api.add(
+        "POST /user-batches",
+        "setUsers",
+        "Create or change many users",
+    )
+    .body::<UserBatch>()
+    .ok::<UserBatchResult>()
+    .errors(OF_SETTING);
+    api.add("GET /roles", "listRoles", "The roles, by name")
+        .query::<PageQuery>()
+        .ok::<Page<UserRole>>();
+    api.add("POST /roles", "setRole", "Create or change a role")
+        .body::<SetRole>()
+        .answer::<UserRole>(200, "The role was changed")
+        .answer::<UserRole>(201, "The role is new")
+        .errors(OF_SETTING);
+    api.add("GET /roles/{name}", "getRole", "One role")
+        .ok::<UserRole>()
+        .errors(&[404]);
+    api.add(
+        "DELETE /roles/{name}",
+        "removeRole",
+        "Remove a role that no user has",
+    )
+    .done()
+    .errors(OF_REMOVING);
 }
 
 fn traces(api: &mut Document) {

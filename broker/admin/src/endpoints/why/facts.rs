@@ -219,8 +219,10 @@ fn publishing(shared: &Shared, topic: &TopicName) -> Publishing {
         return Publishing::Open;
     };
     match rules.publishers(topic) {
-        // The rules from a login come before those of the file.
-        _ if shared.config.auth.gives_rules() => Publishing::Limited,
+        // The rules from a login, a user or a role come before those of the file.
+        _ if shared.config.auth.gives_rules() || shared.auth.has_cluster_users() => {
+            Publishing::Limited
+        }
         Publishers::All => Publishing::Open,
         Publishers::Depends => Publishing::Limited,
         Publishers::Nobody(rule) => {
@@ -295,6 +297,7 @@ fn stored(shared: &Shared, id: &str, topic: &TopicName) -> Option<StoredSession>
         let who = Subject::new(one.user().map(Into::into), client, None);
         (stored, who, parsed.collect::<Subscriptions>())
     })?;
+    let who = who.with_account(shared.auth.account(who.username.as_deref()));
     stored.interest = interest(shared, Some(&who), &subscriptions, topic, None);
     Some(stored)
 }
@@ -345,6 +348,8 @@ fn access(shared: &Shared, who: &Subject, topic: &TopicName, qos_max: QoS) -> Op
         qos: allowed.map(|qos| qos as u8),
         rule: acl::name(rules.refusal_to_subscribe(who, &filter, qos), who),
         refuses_subscribe: rules.granted(who, &filter, qos).is_none(),
-        refuses_connect: connect.map(|rule| acl::name(rule, who)),
+        refuses_connect: connect
+            .map(|rule| acl::name(rule, who))
+            .or_else(|| acl::is_disabled(who).then(|| "the state `disabled` of its user".into())),
     })
 }

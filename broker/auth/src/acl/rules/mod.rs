@@ -1,4 +1,4 @@
-//! Evaluates ACL rules: a client's own rules, then those of the file. The first matching rule decides; if none matches, the
+//! Evaluates ACL rules: a client's own rules, then those of its user, its roles and the file. The first matching rule decides; if none matches, the
 //! default applies. This module is pure: it reads no files and knows no sessions.
 
 mod certificates;
@@ -242,7 +242,8 @@ impl Rules {
             .into_iter()
             .filter_map(|at| self.rules.get(at as usize));
         let own = who.own_rules.as_ref().map_or(&[][..], |own| own.as_slice());
-        own.iter().chain(of_file)
+        let of_account = who.account.iter().flat_map(|account| account.rules());
+        own.iter().chain(of_account).chain(of_file)
     }
 
     fn places_of(&self, who: &Subject) -> SmallVec<[u32; 16]> {

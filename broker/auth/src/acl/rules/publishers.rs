@@ -7,7 +7,7 @@ use super::{Action, Effect, Refusal, Rule, Rules};
 use crate::acl::who::{Names, Who};
 
 /// The clients that may publish to a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Publishers {
     All,
     /// The decision may depend on the client, the QoS or the RETAIN flag.
@@ -50,7 +50,7 @@ impl Rules {
         });
         let general = rules.clone().find(|(_, reach)| *reach == Reach::All);
         let (effect, refusal) = general.map_or((self.default, Refusal::Default), |(rule, _)| {
-            (rule.effect, rule.refusal)
+            (rule.effect, rule.refusal.clone())
         });
         let mut earlier = rules.take_while(|(_, reach)| *reach == Reach::Part);
         match effect {

@@ -9,7 +9,7 @@ impl Rules {
     /// Why a CONNECT was denied.
     pub fn refusal_to_connect(&self, who: &Subject) -> Refusal {
         let decides = self.of_connects(who);
-        decides.map_or(Refusal::Default, |rule| rule.refusal)
+        decides.map_or(Refusal::Default, |rule| rule.refusal.clone())
     }
 
     /// The rule that decides about a publish.
@@ -21,7 +21,7 @@ impl Rules {
         retain: bool,
     ) -> Refusal {
         let decides = self.of_publishes(who, topic, qos, retain);
-        decides.map_or(Refusal::Default, |rule| rule.refusal)
+        decides.map_or(Refusal::Default, |rule| rule.refusal.clone())
     }
 
     /// Why a delivery was denied at every QoS.
@@ -29,7 +29,7 @@ impl Rules {
         let topic = self.judged_topic(topic);
         let mut rules = self.of_subscriptions(who, QoS::AtMostOnce);
         let decides = rules.find(|rule| rule.matches(&topic, who));
-        decides.map_or(Refusal::Default, |rule| rule.refusal)
+        decides.map_or(Refusal::Default, |rule| rule.refusal.clone())
     }
 
     /// The rules that deny a part of a subscription, before the rule that decides about it.
@@ -41,7 +41,7 @@ impl Rules {
             .filter(|(rule, relation)| {
                 (rule.effect, *relation) == (Effect::Deny, Relation::Overlaps)
             })
-            .map(|(rule, _)| rule.refusal)
+            .map(|(rule, _)| rule.refusal.clone())
             .collect()
     }
 
@@ -52,7 +52,7 @@ impl Rules {
             match (rule.relation(&filter, who), rule.effect) {
                 (Relation::Apart, _) | (Relation::Overlaps, Effect::Deny) => {}
                 (Relation::Covers, Effect::Deny) => return None,
-                (_, Effect::Allow) => return Some(rule.refusal),
+                (_, Effect::Allow) => return Some(rule.refusal.clone()),
             }
         }
         (self.default_for(who) == Effect::Allow).then_some(Refusal::Default)
@@ -63,6 +63,6 @@ impl Rules {
         let filter = self.judged_filter(filter);
         let mut rules = self.of_subscriptions(who, qos);
         let decides = rules.find(|rule| rule.relation(&filter, who) == Relation::Covers);
-        decides.map_or(Refusal::Default, |rule| rule.refusal)
+        decides.map_or(Refusal::Default, |rule| rule.refusal.clone())
     }
 }

@@ -280,8 +280,11 @@ fn the_publishers_of_a_topic_are_known_without_a_client() {
     for (rules, expected) in [
         (vec![allow("a/+"), deny("#")], Publishers::All),
         (vec![deny("b/%u"), allow("#")], Publishers::All),
-        (vec![deny("a/#"), of_user("ann", allow("#"))], nobody),
-        (vec![allow("%u"), allow("%c/c")], nobody),
+        (
+            vec![deny("a/#"), of_user("ann", allow("#"))],
+            nobody.clone(),
+        ),
+        (vec![allow("%u"), allow("%c/c")], nobody.clone()),
         (vec![rule(Effect::Allow, Action::Subscribe, &["#"])], nobody),
         (vec![of_user("ann", allow("#"))], Publishers::Depends),
         (vec![allow("a/%c")], Publishers::Depends),

@@ -81,7 +81,7 @@ pub(crate) fn summary(backup: &Backup) -> String {
     let patterns = backup.device_topics.iter();
     let patterns = patterns.map(|one| format!("device topics: {}\n", one.escape_debug()));
     format!(
-        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues, {} bans\n{}",
+        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues, {} bans, {} users, {} roles\n{}",
         backup.id,
         backup.cluster_id,
         backup.taken_at,
@@ -90,6 +90,8 @@ pub(crate) fn summary(backup: &Backup) -> String {
         backup.subscriptions,
         backup.shares,
         backup.bans,
+        backup.users,
+        backup.roles,
         String::from_iter(patterns),
     )
 }

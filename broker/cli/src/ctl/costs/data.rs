@@ -166,6 +166,14 @@ pub fn of_deleting_retained(api: &Api, topic: &str) -> Costs {
     Ok(found.map(cost).collect())
 }
 
+/// The length of a list that earlier versions do not have.
+fn count_if_known(api: &Api, path: &str) -> Result<u64, CtlError> {
+    match all::<serde::de::IgnoredAny>(api, path, &[]) {
+        Err(CtlError::Unknown(_)) => Ok(0),
+        items => Ok(items?.len() as u64),
+    }
+}
+
 /// A node that has data refuses to join without `--force`.
 pub fn of_forced_join(api: &Api) -> Costs {
     let retained = all::<serde::de::IgnoredAny>(api, "/retained", &[])?.len() as u64;
@@ -189,6 +197,8 @@ pub fn of_forced_join(api: &Api) -> Costs {
             all::<serde::de::IgnoredAny>(api, "/bans", &[])?.len() as u64,
             "ban",
         ),
+        (count_if_known(api, "/users")?, "user"),
+        (count_if_known(api, "/roles")?, "role"),
     ];
     let held = Vec::from_iter(
         held.into_iter()

@@ -215,7 +215,12 @@ impl Api {
 
     /// `DELETE /api/v1{path}`.
     pub fn delete(&self, path: &str) -> Result<(), CtlError> {
-        let answer = self.fetch(self.request("DELETE", path), Bytes::new(), ANSWER_TIMEOUT)?;
+        self.delete_within(path, ANSWER_TIMEOUT)
+    }
+
+    /// Like `delete`, with `limit` as the timeout.
+    pub fn delete_within(&self, path: &str, limit: Duration) -> Result<(), CtlError> {
+        let answer = self.fetch(self.request("DELETE", path), Bytes::new(), limit)?;
         self.accepted(answer).map(drop)
     }
 

@@ -64,13 +64,17 @@ impl Connection {
 }
 
 /// What a CONNECT of the gateway does with the will that the session has kept.
-pub(super) fn kept_will(admitted: &Admitted, listener: &Listener) -> SnOpen {
+pub(super) fn kept_will(shared: &Shared, admitted: &Admitted, listener: &Listener) -> SnOpen {
     let connect = &admitted.connect;
     let is_deleted = connect.properties.user().any(|pair| pair.name == NO_WILL);
     let mountpoint = listener.mountpoint.as_ref();
     SnOpen {
         keeps_will: connect.will.is_none() && !is_deleted,
-        author: listener.acl.then(|| will::author_of(&admitted.subject)),
+        author: if listener.acl {
+            Some(will::author_of(&admitted.subject))
+        } else {
+            will::author_of_allowed(shared, &admitted.subject)
+        },
         mountpoint: mountpoint
             .map(ToString::to_string)
             .unwrap_or_default()

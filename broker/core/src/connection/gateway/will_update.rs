@@ -33,8 +33,9 @@ impl Connection {
         let guard = counted.ok_or(End::Refused(ReasonCode::ProtocolError))?;
         let (shared, client) = (Arc::clone(&self.worker.shared), self.session.client.clone());
         let info = self.session.client_info().ok_or(End::TakenOver)?;
-        let mut subject = Subject::new(info.username, client, info.address);
-        subject.own_rules = self.session.subject().and_then(|own| own.own_rules.clone());
+        let subject = self.session.subject();
+        let subject =
+            subject.unwrap_or_else(|| Subject::new(info.username, client, info.address).into());
         let (part, epoch, responder) = (update.part, self.epoch, self.responder());
         let change = match part {
             WillPart::Topic if update.data.is_empty() => Ok(None),
@@ -92,7 +93,7 @@ fn will_to(
         Denied::Limit(limit) => Rejected(Code::NotSupported, limit.why().into()),
     })?;
     match access::check_will(shared, subject, &topic, &asked) {
-        Ok(()) => Ok(will::with_author(will, &topic, subject)),
+        Ok(()) => Ok(will::with_author(shared, will, &topic, subject)),
         Err(_) => Err(Rejected(
             Code::NotSupported,
             why_will_is_denied(shared, subject, &topic, &asked),

@@ -103,6 +103,7 @@ impl Arrival {
         let mut subject = Subject::new(identity.username, client.clone(), ip);
         let exempt = (!self.listener.config.acl).then(OwnRules::allowing_all);
         (subject.own_rules, subject.ends_at_ms) = (identity.rules.or(exempt), identity.ends_at_ms);
+        subject.account = identity.account;
         let subject = Arc::new(subject);
         self.check_subject(&subject, &connect, will.as_ref().map(|(topic, _)| topic))?;
         let admitted = Admitted {
@@ -113,7 +114,7 @@ impl Arrival {
             proof: identity.proof,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
-            will: will.map(|(topic, will)| will::with_author(will, &topic, &subject)),
+            will: will.map(|(topic, will)| will::with_author(shared, will, &topic, &subject)),
             topic_ids: Vec::new(),
             subject,
             connect,

@@ -123,7 +123,7 @@ impl Arrival {
             queue: Some(self.queue_limits(admitted)),
             sn: listener
                 .is_sn()
-                .then(|| gateway::kept_will(admitted, listener)),
+                .then(|| gateway::kept_will(&self.worker.shared, admitted, listener)),
             ..Open::default()
         };
         let (shared, presence) = (shared.clone(), Rc::clone(presence));

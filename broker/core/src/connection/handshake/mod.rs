@@ -312,7 +312,7 @@ impl Arrival {
         let (subject, proof) = (&admitted.subject, admitted.proof);
         access::attach(&shared, &session, subject, proof, &self.signal);
         let replays = resuming::restore(&shared, &session, subscriptions).await;
-        if self.refuses_late(&admitted, &opened) {
+        if self.refuses_late(&admitted, &opened, &session) {
             shared.end_session(&session);
             session.detach(&self.signal);
             return None;
@@ -339,13 +339,22 @@ impl Arrival {
         }
     }
 
-    /// Refuses a client if the incarnation has ended during its handshake, or if it was banned meanwhile. The connection must be
+    /// Refuses a client if the incarnation has ended during its handshake, or if it was banned or revoked meanwhile. The connection must be
     /// attached to its session before this call. Then either this check sees a new ban, or the ban finds the connection.
-    fn refuses_late(&self, admitted: &Admitted, opened: &Opened) -> bool {
+    fn refuses_late(&self, admitted: &Admitted, opened: &Opened, session: &Session) -> bool {
         let (shared, version) = (&self.worker.shared, admitted.connect.version);
         let me = shared.cluster().me();
         if me.is_none_or(|me| me.incarnation != opened.incarnation) {
             self.refuse(version, ReasonCode::ServerUnavailable);
+            return true;
+        }
+        if shared.auth.has_cluster_users() && session.is_revoked() {
+            shared.close_unopened(admitted.client.as_bytes().clone(), opened);
+            self.refuse_because(
+                version,
+                ReasonCode::BadUserNameOrPassword,
+                "the user was disabled or removed",
+            );
             return true;
         }
         let is_banned = self.is_banned(&admitted.subject);

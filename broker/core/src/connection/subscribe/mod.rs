@@ -24,6 +24,7 @@ use futures::future::BoxFuture;
 use metrics::counter;
 use tracing::debug;
 
+use super::access::Grant;
 use super::close::end::reason_of;
 use super::events::label_of;
 use super::handshake::resuming::record_of;
@@ -301,9 +302,14 @@ impl Connection {
     }
 
     /// Stores the subscription in the session. Returns whether it already existed.
-    fn remember(&self, filter: &SubscriptionFilter, options: SubscribeOptions, grant: u32) -> bool {
+    fn remember(
+        &self,
+        filter: &SubscriptionFilter,
+        options: SubscribeOptions,
+        grant: Grant,
+    ) -> bool {
         let mut subscriptions = self.session.subscriptions().lock();
-        self.session.note_grant(&subscriptions, grant);
+        self.session.note_grant(&subscriptions, grant.generation());
         let is_known = subscriptions.insert(filter, options);
         let count = subscriptions.len();
         drop(subscriptions);

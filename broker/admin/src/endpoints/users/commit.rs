@@ -1,0 +1,106 @@
+//! Commits a change of users or roles, and waits until every node obeys it.
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::users::{Change, Outcome, UsersReply, check};
+use flotte_core::state::Shared;
+use serde::{Deserialize, Serialize};
+
+use crate::context::Context;
+use crate::endpoints::changes::{obstacle, unconfirmed, unconfirmed_because};
+use crate::problem::problem;
+use crate::queries::{self, Query};
+
+/// A node answers after this time, even if it is not done.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REPEAT_AFTER: Duration = Duration::from_millis(100);
+
+/// Asks whether the connections of a node obey all changes that it has applied.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EnforceUsers {}
+
+impl Query for EnforceUsers {
+    const NAME: &'static str = "enforce_users";
+    type Answer = bool;
+
+    async fn answer(self, context: Context) -> bool {
+        let enforced = flotte_core::users::enforced(&context.shared);
+        tokio::time::timeout(ANSWER_WITHIN, enforced).await.is_ok()
+    }
+}
+
+pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply, Response> {
+    check::command(&change).map_err(|why| invalid(&why))?;
+    if let Some(obstacle) = obstacle(shared, "users and roles", FeatureLevel::USERS) {
+        return Err(obstacle);
+    }
+    let (kind, name) = match &change {
+        Change::RemoveUser(name) => ("user", name.clone()),
+        Change::RemoveRole(name) => ("role", name.clone()),
+        Change::SetUsers(_) | Change::SetRole(_) => Default::default(),
+    };
+    let reply = shared
+        .cluster()
+        .change_users(change)
+        .await
+        .map_err(unconfirmed)?;
+    // A repeat changes nothing, but waits too: the first attempt may not be enforced yet.
+    enforced_everywhere(shared).await?;
+    Err(match reply.outcome() {
+        Outcome::Done => return Ok(reply),
+        Outcome::NotFound => unknown(kind, &name),
+        Outcome::UnknownRole => {
+            let role = reply.role.unwrap_or_default().name;
+            invalid(&format!(
+                "`roles`: there is no role {role}: create it first, with `flotte ctl roles set`"
+            ))
+        }
+        Outcome::RoleInUse => {
+            let detail = format!(
+                "users have the role {name}: `flotte ctl users list --role {name}` lists them"
+            );
+            problem(StatusCode::CONFLICT, "Role in use", &detail)
+        }
+        Outcome::Full => {
+            let detail = format!(
+                "the cluster keeps at most {} roles, and {} bytes of users and roles: remove some, or give its smallest node more memory",
+                check::ROLES_MAX,
+                shared.cluster().users_memory_max()
+            );
+            problem(StatusCode::INSUFFICIENT_STORAGE, "Too many users", &detail)
+        }
+    })
+}
+
+pub(super) fn invalid(detail: &str) -> Response {
+    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
+}
+
+pub(super) fn unknown(kind: &str, name: &str) -> Response {
+    let detail = format!("there is no {kind} {name:?}: `flotte ctl {kind}s` lists all");
+    problem(StatusCode::NOT_FOUND, &format!("Unknown {kind}"), &detail)
+}
+
+/// A node that stays silent is declared down. Its lease has ended by then, so it serves nobody.
+async fn enforced_everywhere(shared: &Shared) -> Result<(), Response> {
+    let deadline = Instant::now() + shared.barrier_max();
+    loop {
+        let answers = queries::ask_all(shared, &EnforceUsers {}).await;
+        let busy = answers.given.iter().filter(|(_, is_done)| !is_done);
+        let mut late = answers.missing;
+        late.extend(busy.map(|(node, _)| format!("node {node} is still checking its clients")));
+        if late.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(unconfirmed_because(
+                StatusCode::GATEWAY_TIMEOUT,
+                &late.join("; "),
+            ));
+        }
+        tokio::time::sleep(REPEAT_AFTER).await;
+    }
+}

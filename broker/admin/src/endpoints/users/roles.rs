@@ -1,0 +1,82 @@
+//! The API for the roles of users.
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use flotte_api::page::{Page, PageQuery};
+use flotte_api::users::{SetRole, UserRole};
+use flotte_cluster::users::{Change, RoleChange, RoleRecord, Users};
+
+use super::commit::{commit, invalid, unknown};
+use super::{page_of, status_of, stored_rules};
+use crate::context::Context;
+use crate::queries::paging::{LIMIT, LIMIT_MAX};
+
+pub(crate) async fn list(
+    State(context): State<Context>,
+    Query(query): Query<PageQuery>,
+) -> Json<Page<UserRole>> {
+    let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
+    let (users, after) = (
+        context.shared.cluster().read_users(Users::clone),
+        query.cursor.unwrap_or_default(),
+    );
+    Json(page_of(
+        users.roles(&after),
+        limit,
+        |role| (&role.name, role.rules.len()),
+        shown,
+    ))
+}
+
+pub(crate) async fn show(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<Json<UserRole>, Response> {
+    let role = context
+        .shared
+        .cluster()
+        .read_users(|users| users.role(&name));
+    role.map(shown)
+        .map(Json)
+        .ok_or_else(|| unknown("role", &name))
+}
+
+pub(crate) async fn set(
+    State(context): State<Context>,
+    Json(asked): Json<SetRole>,
+) -> Result<(StatusCode, Json<UserRole>), Response> {
+    let rules = asked
+        .rules
+        .map(stored_rules)
+        .transpose()
+        .map_err(|why| invalid(&why))?;
+    let reply = commit(
+        &context.shared,
+        Change::SetRole(RoleChange {
+            name: asked.name,
+            rules,
+        }),
+    )
+    .await?;
+    Ok((
+        status_of(&reply),
+        Json(shown(reply.role.unwrap_or_default())),
+    ))
+}
+
+pub(crate) async fn remove(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, Response> {
+    commit(&context.shared, Change::RemoveRole(name)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn shown(role: RoleRecord) -> UserRole {
+    UserRole {
+        name: role.name,
+        rules: serde_json::from_str(&role.rules).unwrap_or_default(),
+    }
+}

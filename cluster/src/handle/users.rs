@@ -1,0 +1,49 @@
+//! The users and roles of the cluster. Every node has all of them, so a lookup reads local memory.
+
+use std::sync::Arc;
+
+use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_users::{Change, ChangeUsers, Changed, Directory, Users, UsersReply};
+use flotte_proto::meta_command::Command;
+use prost::Message as _;
+
+use super::Cluster;
+
+impl Cluster {
+    pub fn user_directory(&self) -> Arc<dyn Directory> {
+        self.node.meta.clone()
+    }
+
+    /// `read` blocks apply. For long work, it should clone the users.
+    pub fn read_users<T>(&self, read: impl FnOnce(&Users) -> T) -> T {
+        read(self.node.meta.read().users())
+    }
+
+    /// The limit for [`Users::memory`].
+    pub fn users_memory_max(&self) -> u64 {
+        self.node.meta.read().users_memory_max()
+    }
+
+    /// Waits until users may have changed since the last call. Supports only one caller.
+    pub async fn users_changed(&self) {
+        self.node.meta.users_changed().await;
+    }
+
+    /// The users that have changed since the last call.
+    pub fn take_changed_users(&self) -> Changed {
+        self.node.meta.take_changed_users()
+    }
+
+    /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
+    pub async fn change_users(&self, change: Change) -> Result<UsersReply, Refused> {
+        let command = Command::ChangeUsers(ChangeUsers {
+            change: Some(change),
+            only_new: false,
+        });
+        let proposed = self.incarnation()?.proposers.meta(command);
+        let committed = tokio::time::timeout(self.barrier_max(), proposed).await;
+        let (index, reply) = committed.map_err(|_| Refused::TimedOut)??;
+        self.barrier(index).await?;
+        UsersReply::decode(reply).map_err(|_| Refused::NotServing)
+    }
+}
