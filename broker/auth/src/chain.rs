@@ -13,13 +13,44 @@ use tokio::time::{Instant, sleep_until};
 
 use super::acl::Glob;
 use super::http::is_outage;
+use super::jwt::Token;
 use super::login::Verdict;
 use super::{Attempt, AuthError, Authenticator, Identity, Proof, shown_name};
 
 impl Authenticator {
     /// Authenticates a client. Returns immediately, unless a method must verify something or ask a service.
     pub async fn authenticate(&self, attempt: Attempt<'_>) -> Result<Identity, AuthError> {
-        let mut verdict = self.decide(&attempt).await;
+        let verdict = self.decide(&attempt).await;
+        self.conclude(attempt, verdict).await
+    }
+
+    /// Like [`Self::authenticate`], for a client that has asked for tokens as its method. Earlier methods can only refuse it.
+    pub async fn authenticate_token(&self, attempt: Attempt<'_>) -> Result<Identity, AuthError> {
+        let refusal = |why| {
+            Err(AuthError::by(
+                Method::Jwt,
+                ReasonCode::BadUserNameOrPassword,
+                why,
+            ))
+        };
+        let verdict = match attempt.password.and_then(Token::parse) {
+            None => refusal("the authentication data is no token"),
+            Some(_) => match self.decide(&attempt).await {
+                Ok(identity) if identity.proof != Proof::Jwt => {
+                    refusal("an earlier method of the chain claims the client")
+                }
+                verdict => verdict,
+            },
+        };
+        self.conclude(attempt, verdict).await
+    }
+
+    /// Adds the rights of an accepted client, and counts the result.
+    async fn conclude(
+        &self,
+        attempt: Attempt<'_>,
+        mut verdict: Result<Identity, AuthError>,
+    ) -> Result<Identity, AuthError> {
         if let (Ok(identity), Some(http)) = (&mut verdict, &self.http)
             && let Err(error) = Box::pin(http.add_rules(&attempt, identity)).await
         {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotte_config as config;
-use flotte_config::auth::Method;
+use flotte_config::auth::{Method, Placeholder};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::reason::ReasonCode;
 use serde_json::Value;
@@ -101,6 +101,20 @@ impl<'a> Attempt<'a> {
     /// The user name, unless it is empty. Many clients send an empty name if none is configured.
     pub(super) fn name(&self) -> Option<&'a str> {
         self.username.filter(|name| !name.is_empty())
+    }
+
+    /// What the client has not sent is empty. `None` for a password that is not UTF-8.
+    pub(super) fn fact(&self, placeholder: Placeholder) -> Option<String> {
+        Some(match placeholder {
+            Placeholder::Username => self.username.unwrap_or_default().into(),
+            Placeholder::Password => str::from_utf8(self.password.unwrap_or_default())
+                .ok()?
+                .into(),
+            Placeholder::ClientId => self.client.into(),
+            Placeholder::Address => self.peer.ip().to_canonical().to_string(),
+            Placeholder::Certificate => self.certificate.unwrap_or_default().into(),
+            Placeholder::Listener => self.listener.name.to_string(),
+        })
     }
 }
 

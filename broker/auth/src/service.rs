@@ -9,7 +9,7 @@ use flotte_cluster_base::log_limit::LogLimit;
 use flotte_config::{SetupError, Size, Url};
 use flotte_http::{Connector, Pool, Proxied, USER_AGENT, root_cause};
 use flotte_transport::ClientTls;
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
@@ -20,6 +20,14 @@ use tracing::{info, warn};
 pub(super) struct Client {
     pool: Pool,
     headers: HeaderMap,
+}
+
+/// What a call sends. The default is a GET of the service's address.
+#[derive(Default)]
+pub(super) struct Message {
+    pub uri: Option<Uri>,
+    /// The media type and the body of a POST.
+    pub body: Option<(&'static str, Bytes)>,
 }
 
 /// One address, and how its latest request went.
@@ -120,15 +128,15 @@ impl Service {
         self.timeout
     }
 
-    /// Sends a POST with `json`, or a GET without, and gives the answer to `read`.
+    /// Sends a request, and gives the answer to `read`.
     pub async fn call<T>(
         &self,
         client: &Client,
-        json: Option<&Bytes>,
+        message: &Message,
         read: impl FnOnce(StatusCode, Bytes) -> Result<T, String>,
     ) -> Result<T, Failure> {
         let began = Instant::now();
-        let answer = tokio::time::timeout(self.timeout, self.exchange(client, json)).await;
+        let answer = tokio::time::timeout(self.timeout, self.exchange(client, message)).await;
         histogram!("flotte_auth_request_seconds", "service" => self.name, "auth_service" => self.name).record(began.elapsed());
         let result = answer
             .unwrap_or(Err(Failure::Timeout(self.timeout)))
@@ -162,9 +170,9 @@ impl Service {
     async fn exchange(
         &self,
         client: &Client,
-        json: Option<&Bytes>,
+        message: &Message,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        let send = || client.pool.request(self.request(client, json));
+        let send = || client.pool.request(self.request(client, message));
         let response = match send().await {
             // The service may have closed an idle connection just now. The requests change nothing, so they can be repeated.
             Err(error) if !error.is_connect() => send().await,
@@ -188,13 +196,14 @@ impl Service {
         }
     }
 
-    fn request(&self, client: &Client, json: Option<&Bytes>) -> Request<Bytes> {
-        let mut request = Request::new(json.cloned().unwrap_or_default());
-        *request.uri_mut() = self.url.uri().clone();
+    fn request(&self, client: &Client, message: &Message) -> Request<Bytes> {
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = message.uri.as_ref().unwrap_or(self.url.uri()).clone();
         *request.headers_mut() = client.headers.clone();
-        if json.is_some() {
+        if let Some((kind, body)) = &message.body {
+            *request.body_mut() = body.clone();
             *request.method_mut() = Method::POST;
-            let kind = HeaderValue::from_static("application/json");
+            let kind = HeaderValue::from_static(kind);
             request.headers_mut().insert(header::CONTENT_TYPE, kind);
         }
         request

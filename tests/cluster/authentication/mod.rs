@@ -1,6 +1,7 @@
 //! Logins by token and by an HTTP service, the chain of methods, and the rules that clients bring.
 
 mod chain;
+mod emqx;
 mod files;
 mod http;
 mod issuer;
@@ -8,6 +9,7 @@ mod jwks;
 mod jwt;
 mod own_rules;
 mod proxies;
+mod renewal;
 mod service;
 mod shared_logins;
 mod users;

@@ -8,8 +8,11 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|input: &[u8]| {
     // Random bytes seldom allow, so the input is also tried as the rest of an answer that does.
     let allowing = [br#"{"result":"allow","#, input, b"}"].concat();
-    for body in [input, &allowing] {
+    let rule = br#"{"result":"allow","acl":[{"permission":"allow","action":"all","topic":"#;
+    let with_rule = [&rule[..], input, b"}]}"].concat();
+    for body in [input, &allowing, &with_rule] {
         let _ = Question::Login.read(200, body, 1);
+        let _ = Question::EmqxLogin.read(200, body, 1);
         assert!(!matches!(
             Question::Login.read(302, body, 1),
             Ok(Answer::Allow(_))

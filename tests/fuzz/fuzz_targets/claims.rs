@@ -11,12 +11,12 @@ const NOW_MS: u64 = 100_000;
 fuzz_target!(|input: &[u8]| {
     let _ = Token::parse(input);
     let config = Config::default();
-    if let Ok(identity) = identity_from(&config, input, "c", NOW_MS) {
+    if let Ok(identity) = identity_from(&config, input, &|_| Some("c".into()), NOW_MS) {
         assert!(identity.username.is_some() && identity.ends_at_ms > Some(NOW_MS));
     }
     // Random bytes seldom are valid claims, so the input is also tried as the rules of such claims.
     let claims = [br#"{"sub":"ann","exp":200,"rules":"#, input, b"}"].concat();
-    if let Ok(identity) = identity_from(&config, &claims, "c", NOW_MS) {
+    if let Ok(identity) = identity_from(&config, &claims, &|_| Some("c".into()), NOW_MS) {
         assert!(identity.rules.is_some());
     }
 });

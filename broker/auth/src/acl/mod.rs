@@ -5,6 +5,7 @@
 //! checked only for sessions with a partly granted subscription.
 
 mod account;
+mod emqx;
 mod file;
 mod flotte;
 mod identifiers;

@@ -12,12 +12,16 @@ use super::rule::{Action, QosSet, Refusal, Rule};
 use super::who::{Names, Who};
 
 /// The maximum number of rules, and of filters in all of them. A check may search them all.
-const ITEMS_MAX: usize = 1_000;
+pub(super) const ITEMS_MAX: usize = 1_000;
 const KEYS: [&str; 5] = ["effect", "action", "topics", "qos", "retain"];
 
 /// The rules of one client, in their order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OwnRules(Box<[Rule]>);
+pub struct OwnRules {
+    pub(super) rules: Box<[Rule]>,
+    /// `acl.default` decides what no rule matches. Otherwise that is denied.
+    pub(super) keeps_default: bool,
+}
 
 impl OwnRules {
     /// Reads a list of rules. `place` names the rule at a position, such as [`Refusal::Token`]. The error is for the log.
@@ -30,7 +34,10 @@ impl OwnRules {
         let rules = (1..)
             .zip(items)
             .map(|(at, item)| rule(item, place(at)).map_err(|why| format!("rule {at}: {why}")));
-        rules.collect::<Result<_, _>>().map(Self)
+        Ok(Self {
+            rules: rules.collect::<Result<_, _>>()?,
+            keeps_default: false,
+        })
     }
 
     /// The rules of a bridge, and of a client to which the file of rules does not apply.
@@ -52,13 +59,13 @@ impl OwnRules {
 
     /// Whether the first of these rules that matches the publish allows it.
     pub fn allow_publish(&self, who: &Names, topic: &TopicName, qos: QoS, retain: bool) -> bool {
-        let mut rules = self.0.iter();
+        let mut rules = self.rules.iter();
         let decides = rules.find(|rule| rule.decides_publish(who, topic, qos, retain));
         decides.is_some_and(|rule| rule.effect == Effect::Allow)
     }
 
     pub(super) fn as_slice(&self) -> &[Rule] {
-        &self.0
+        &self.rules
     }
 }
 

@@ -48,6 +48,13 @@ impl Subject {
         }
     }
 
+    /// Whether the client's own rules keep `acl.default` from allowing anything.
+    pub fn denies_by_default(&self) -> bool {
+        self.own_rules
+            .as_ref()
+            .is_some_and(|own| !own.keeps_default)
+    }
+
     /// The epoch of the account, or 0 without one.
     pub fn user_epoch(&self) -> u64 {
         self.account.as_ref().map_or(0, |account| account.epoch)

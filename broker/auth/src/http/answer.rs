@@ -9,10 +9,14 @@ use serde_json::Value;
 use crate::acl::{OwnRules, Refusal};
 use crate::login::{time_from, user_from};
 
+const YEAR_5000_MS: u64 = 95_617_584_000_000;
+
 /// What the service was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
     Login,
+    /// A login, of a service that was written for EMQX.
+    EmqxLogin,
     Rules,
 }
 
@@ -38,6 +42,7 @@ impl Question {
     /// Reads the answer to this question. `now_ms` counts from the Unix epoch. The error says why the answer is invalid.
     pub fn read(self, status: u16, body: &[u8], now_ms: u64) -> Result<Answer, String> {
         match status {
+            _ if self == Question::EmqxLogin => return read_emqx(status, body, now_ms),
             200 => {}
             401 | 403 => return Ok(Answer::Deny),
             _ => return Err(format!("status {status}: expected 200, 401 or 403")),
@@ -49,7 +54,7 @@ impl Question {
             (_, Some("deny")) => return Ok(Answer::Deny),
             (Question::Login, Some("ignore")) => return Ok(Answer::Ignore),
             (Question::Login, Some("allow")) => &["result", "user", "rules", "expires_at"],
-            (Question::Login, _) => {
+            (Question::Login | Question::EmqxLogin, _) => {
                 return Err("`result` must be \"allow\", \"deny\" or \"ignore\"".into());
             }
             (Question::Rules, Some("allow")) if fields.contains_key("rules") => {
@@ -75,11 +80,53 @@ impl Question {
             rules: rules.transpose()?,
             ends_at_ms: end.transpose()?,
         };
-        Ok(match grant.ends_at_ms {
-            Some(end) if end <= now_ms => Answer::Deny,
-            _ => Answer::Allow(grant),
-        })
+        Ok(grant.unless_expired(now_ms))
     }
+}
+
+impl Grant {
+    fn unless_expired(self, now_ms: u64) -> Answer {
+        match self.ends_at_ms {
+            Some(end) if end <= now_ms => Answer::Deny,
+            _ => Answer::Allow(self),
+        }
+    }
+}
+
+/// Such services often send fields of their own, so unknown fields are ignored.
+fn read_emqx(status: u16, body: &[u8], now_ms: u64) -> Result<Answer, String> {
+    let answer: Value = match status {
+        200 if body.trim_ascii_start().starts_with(b"{") => {
+            serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?
+        }
+        200 => form_urlencoded::parse(body.trim_ascii()).collect(),
+        204 => serde_json::json!({ "result": "allow" }),
+        400..=499 => return Ok(Answer::Ignore),
+        _ => return Err(format!("status {status}: expected 200, 204 or 4xx")),
+    };
+    match answer["result"].as_str() {
+        Some("allow") => {}
+        Some("deny") => return Ok(Answer::Deny),
+        _ => return Ok(Answer::Ignore),
+    }
+    if !answer["clientid_override"].is_null() {
+        return Err("`clientid_override` is not supported".into());
+    }
+    // A time in ms would never be reached.
+    let time = |end| {
+        time_from(end)
+            .filter(|ms| *ms < YEAR_5000_MS)
+            .ok_or("`expire_at` must be seconds since 1970")
+    };
+    let grant = Grant {
+        user: None,
+        rules: OwnRules::of_emqx(&answer["is_superuser"], &answer["acl"], Refusal::Service)?,
+        ends_at_ms: Some(&answer["expire_at"])
+            .filter(|end| !end.is_null())
+            .map(time)
+            .transpose()?,
+    };
+    Ok(grant.unless_expired(now_ms))
 }
 
 #[cfg(test)]

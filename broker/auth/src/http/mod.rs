@@ -3,6 +3,7 @@
 mod answer;
 mod breaker;
 mod cache;
+mod message;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use flotte_cluster_base::clock::wall_ms;
-use flotte_config::auth::{Config, Method, WhenAway};
+use flotte_config::auth::{Config, Dialect, Method, WhenAway};
 use flotte_config::listener::Protocol;
 use flotte_config::{SetupError, Size};
 use flotte_mqtt::reason::ReasonCode;
@@ -27,7 +28,7 @@ use self::cache::Cache;
 use super::jwt::Token;
 use super::login::{Attempt, AuthError, Identity, Proof, Verdict};
 use super::permits::network;
-use super::service::{Client, Failure, Service};
+use super::service::{Client, Failure, Message, Service};
 
 const ANSWER_MAX: Size = Size::kib(128);
 const AWAY: &str = "the service is away";
@@ -57,7 +58,9 @@ impl Http {
         let endpoint = |question, name, url| {
             let consequence = match (config.http_when_away, question) {
                 (WhenAway::Cached, _) => "only clients with a cached answer get in",
-                (WhenAway::Next, Question::Login) => "the next method of the chain decides",
+                (WhenAway::Next, Question::Login | Question::EmqxLogin) => {
+                    "the next method of the chain decides"
+                }
                 _ => "clients that need it are refused",
             };
             let pause = Duration::from_secs(config.http_breaker_pause_s.into());
@@ -71,10 +74,14 @@ impl Http {
             .http_url
             .as_ref()
             .filter(|_| config.has(Method::Http));
+        let question = match config.http_dialect {
+            Dialect::Flotte => Question::Login,
+            Dialect::Emqx => Question::EmqxLogin,
+        };
         Ok(Http {
             config: config.clone(),
             client: RwLock::new(client(config)?),
-            login: login.map(|url| endpoint(Question::Login, "login", url)),
+            login: login.map(|url| endpoint(question, "login", url)),
             rules: config
                 .http_rules_url
                 .as_ref()
@@ -108,12 +115,16 @@ impl Http {
         Duration::from_millis(self.config.http_timeout_ms.into())
     }
 
-    /// Asks about a client, unless it has no credentials at all.
+    /// Asks about a client, unless it has no credentials at all. A service for EMQX may decide by the client id alone.
     pub(super) async fn log_in(&self, attempt: &Attempt<'_>) -> Verdict {
         let password = attempt.password.filter(|password| !password.is_empty());
         let has_credentials =
             attempt.name().or(attempt.certificate).is_some() || password.is_some();
-        let Some(login) = self.login.as_ref().filter(|_| has_credentials) else {
+        let Some(login) = self
+            .login
+            .as_ref()
+            .filter(|login| has_credentials || login.question == Question::EmqxLogin)
+        else {
             return Ok(None);
         };
         let mut request = request(attempt, attempt.name());
@@ -182,8 +193,7 @@ impl Http {
     ) -> Result<Answer, AuthError> {
         let (config, service) = (&self.config, &endpoint.service);
         let username = request["username"].as_str();
-        let request = Bytes::from(request.to_string());
-        let key = self.cache.key(&request);
+        let key = self.cache.key(request.to_string().as_bytes());
         let reuse = |body: Option<Bytes>, age: &'static str| {
             let answer = endpoint.question.read(200, &body?, wall_ms()).ok();
             let answer = answer.filter(|answer| matches!(answer, Answer::Allow(_)))?;
@@ -200,6 +210,7 @@ impl Http {
         let stale = || self.cache.stale(&key, seconds(config.http_stale_s));
         let away =
             || reuse(stale().filter(|_| falls_back), "stale").ok_or_else(|| unavailable(AWAY));
+        let message = endpoint.message(config, attempt, request)?;
         // Clients can fill the queue themselves, so a full queue is no outage.
         let turn = tokio::time::timeout(self.wait, Arc::clone(&self.turns).acquire_owned());
         let Ok(turn) = turn.await else {
@@ -220,7 +231,7 @@ impl Http {
         // The service goes on working after a client has left, so the request keeps its turn.
         let call = tokio::spawn(async move {
             let _turn = turn;
-            endpoint.call(&client, &request, sender, needs_user).await
+            endpoint.call(&client, &message, sender, needs_user).await
         });
         let failed = "the service failed at this request";
         match call.await.map_err(|_| unavailable(failed))? {
@@ -246,11 +257,25 @@ impl Http {
 }
 
 impl Endpoint {
+    fn message(
+        &self,
+        config: &Config,
+        attempt: &Attempt<'_>,
+        request: &Value,
+    ) -> Result<Message, AuthError> {
+        if self.question == Question::Rules {
+            return Ok(message::json(request));
+        }
+        let why = "the credentials are not UTF-8, or do not fit into `auth.http.url`";
+        message::login(config, attempt, request)
+            .ok_or_else(|| refusal(ReasonCode::BadUserNameOrPassword, why))
+    }
+
     /// Sends a request, and tells the breaker how it went. Returns the answer and its bytes.
     async fn call(
         &self,
         client: &Client,
-        request: &Bytes,
+        message: &Message,
         sender: Sender,
         needs_user: Option<&str>,
     ) -> Result<(Answer, Bytes), Failure> {
@@ -261,9 +286,13 @@ impl Endpoint {
             (Answer::Allow(Grant { user: None, .. }), Some(why)) => {
                 Err(format!("this `allow` needs `user`: {why}"))
             }
+            // The cache reads a body as that of status 200.
+            (answer, _) if status == 204 => {
+                Ok((answer, Bytes::from_static(br#"{"result":"allow"}"#)))
+            }
             (answer, _) => Ok((answer, body)),
         };
-        let result = self.service.call(client, Some(request), read).await;
+        let result = self.service.call(client, message, read).await;
         let mut breaker = self.breaker.lock();
         match &result {
             Err(Failure::Timeout(_) | Failure::Away(_)) => breaker.handle_failure(Instant::now()),

@@ -1,35 +1,39 @@
 //! Checks the claims of a token whose signature is verified, and makes an identity of them. Pure: the time is an argument.
 
-use flotte_config::auth::{Config, Method};
+use std::sync::Arc;
+
+use flotte_config::auth::{Config, Dialect, Method, Placeholder, Templates};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_text::visible::cut;
 use serde_json::Value;
 
+use super::Token;
 use crate::acl::{OwnRules, Refusal};
 use crate::login::{AuthError, Identity, Proof, time_from, user_from};
 
-/// Reads the claims, which are JSON. `client` is the identifier in CONNECT, and `now_ms` counts from the Unix epoch.
+/// Reads the claims, which are JSON. `fact` tells what CONNECT has, and `now_ms` counts from the Unix epoch.
 pub fn identity_from(
     config: &Config,
     claims: &[u8],
-    client: &str,
+    fact: &dyn Fn(Placeholder) -> Option<String>,
     now_ms: u64,
 ) -> Result<Identity, AuthError> {
     let claims = serde_json::from_slice(claims).ok().filter(Value::is_object);
     let claims = claims.ok_or_else(|| bad("the claims of the token are no JSON object"))?;
     let find = |name: &str| claim(&claims, name);
-    let user = find(&config.jwt_user_claim).and_then(user_from);
-    let user = user.ok_or_else(|| {
+    let user = user(config, &claims, fact).ok_or_else(|| {
         bad("the token has no valid user name in the claim of `auth.jwt.user_claim`")
     })?;
     let of_user =
         |error: AuthError, more: &str| error.with_detail(format_args!("token of {user}{more}"));
     let ends_at_ms = check_time(config, &claims, now_ms).map_err(|why| of_user(bad(why), ""))?;
-    check_parties(config, &claims).map_err(|(why, name)| {
-        let value = shown(find(name).unwrap_or(&Value::Null));
-        of_user(bad(why), &format!(": its `{name}` is {value}"))
-    })?;
+    check_parties(config, &claims)
+        .and_then(|()| check_values(config, &claims, fact))
+        .map_err(|(why, name)| {
+            let value = shown(find(name).unwrap_or(&Value::Null));
+            of_user(bad(why), &format!(": its `{name}` is {value}"))
+        })?;
     let mut identity = Identity::new(Some(user.clone()), Proof::Jwt);
     if let Some(name) = &config.jwt_client_id_claim {
         let id = find(name)
@@ -39,6 +43,7 @@ pub fn identity_from(
         let missing =
             bad("the token has no client identifier in the claim of `auth.jwt.client_id_claim`");
         let id = id.ok_or_else(|| of_user(missing, ""))?;
+        let client = fact(Placeholder::ClientId).unwrap_or_default();
         if !client.is_empty() && client != id.as_str() {
             let why = "the token is for another client identifier";
             return Err(of_user(
@@ -48,16 +53,74 @@ pub fn identity_from(
         }
         identity.client = Some(id);
     }
-    let rules = find(&config.jwt_rules_claim).map(|list| OwnRules::parse(list, Refusal::Token));
     let malformed = |why| {
         of_user(
             bad("the rules of the token are malformed"),
             &format!(": {why}"),
         )
     };
-    identity.rules = rules.transpose().map_err(malformed)?;
+    identity.rules = rules(config, &claims).map_err(malformed)?;
     identity.ends_at_ms = ends_at_ms;
     Ok(identity)
+}
+
+fn user(
+    config: &Config,
+    claims: &Value,
+    fact: &dyn Fn(Placeholder) -> Option<String>,
+) -> Option<Arc<str>> {
+    let named = claim(claims, &config.jwt_user_claim);
+    if config.jwt_dialect == Dialect::Flotte || config.jwt_user_claim != "sub" {
+        return named.and_then(user_from);
+    }
+    // EMQX always takes the name in CONNECT. Here a signed name comes first, unless a claim verifies that of CONNECT.
+    let is_verified = config
+        .jwt_verify_claims
+        .as_ref()
+        .is_some_and(Templates::has_username);
+    match claims.get("username").or(named).filter(|_| !is_verified) {
+        Some(signed) => user_from(signed),
+        None => user_from(
+            &fact(Placeholder::Username)
+                .filter(|name| !Token::is_in(name))?
+                .into(),
+        ),
+    }
+}
+
+fn rules(config: &Config, claims: &Value) -> Result<Option<OwnRules>, String> {
+    let named = match (config.jwt_dialect, config.jwt_rules_claim.as_str()) {
+        (Dialect::Emqx, "rules") => claims.get("acl"),
+        (_, name) => claim(claims, name),
+    };
+    match config.jwt_dialect {
+        Dialect::Flotte => named
+            .map(|list| OwnRules::parse(list, Refusal::Token))
+            .transpose(),
+        Dialect::Emqx => OwnRules::of_emqx(
+            &claims["is_superuser"],
+            named.unwrap_or(&Value::Null),
+            Refusal::Token,
+        ),
+    }
+}
+
+/// The error has the reason and the name of the claim.
+fn check_values<'a>(
+    config: &'a Config,
+    claims: &Value,
+    fact: &dyn Fn(Placeholder) -> Option<String>,
+) -> Result<(), (&'static str, &'a str)> {
+    for (name, wanted) in config.jwt_verify_claims.iter().flat_map(Templates::pairs) {
+        let given = claim(claims, name).and_then(Value::as_str);
+        if given.is_none() || given != Placeholder::fill(wanted, fact).as_deref() {
+            return Err((
+                "a claim of the token does not match `auth.jwt.verify_claims`",
+                name,
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A name that begins with `/` is a JSON pointer.
@@ -137,7 +200,12 @@ mod tests {
     use super::*;
 
     fn read(config: &Config, claims: Value) -> Result<Identity, AuthError> {
-        identity_from(config, claims.to_string().as_bytes(), "c", 100_000)
+        identity_from(
+            config,
+            claims.to_string().as_bytes(),
+            &|_| Some("c".into()),
+            100_000,
+        )
     }
 
     #[test]

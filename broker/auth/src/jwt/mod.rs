@@ -127,7 +127,7 @@ impl Jwt {
             true => unavailable("`auth.jwt.jwks_url` has given no keys yet"),
             false => AuthError::by(Method::Jwt, ReasonCode::BadUserNameOrPassword, why),
         })?;
-        identity_from(&self.config, &claims, attempt.client, wall_ms()).map(Some)
+        identity_from(&self.config, &claims, &|one| attempt.fact(one), wall_ms()).map(Some)
     }
 
     /// Verifies the signature and returns the claims. The inner error says what is wrong with the token.

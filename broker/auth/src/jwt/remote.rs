@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::keys::{KeySet, SET_MAX};
-use crate::service::{Client, Service};
+use crate::service::{Client, Message, Service};
 
 /// Clients cause at most one fetch in this time. A failed fetch is also repeated after it.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl Remote {
         loop {
             self.fetching.send_replace(true);
             let client = self.client.read().clone();
-            let pause = match self.service.call(&client, None, read).await {
+            let pause = match self.service.call(&client, &Message::default(), read).await {
                 Ok(keys) => {
                     *self.keys.write() = Arc::new(keys);
                     self.has_fetched.store(true, Ordering::Release);

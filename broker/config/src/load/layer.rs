@@ -369,7 +369,7 @@ fn flatten(
         DeValue::Table(table) if table.is_empty() => {
             empty_tables.push((path.to_owned(), origin(at)))
         }
-        DeValue::Table(table) => {
+        DeValue::Table(table) if !crate::auth::Templates::KEYS.contains(&path) => {
             for (key, value) in table {
                 let path = format!("{path}.{}", key.get_ref());
                 flatten(
@@ -394,7 +394,7 @@ fn flatten(
     }
 }
 
-fn raw(value: &DeValue<'_>) -> Raw {
+pub(crate) fn raw(value: &DeValue<'_>) -> Raw {
     match value {
         DeValue::Boolean(value) => Raw::Bool(*value),
         DeValue::Integer(integer) => match i64::from_str_radix(integer.as_str(), integer.radix()) {

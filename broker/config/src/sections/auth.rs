@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 pub use super::audiences::Audiences;
+pub use super::templates::{Placeholder, Templates};
 use crate::listener;
 use crate::load::section::section;
 use crate::values::size::Size;
@@ -57,6 +58,23 @@ choice! {
     }
 }
 
+choice! {
+    /// Whose format tokens or answers have.
+    Dialect {
+        Flotte = "flotte",
+        Emqx = "emqx",
+    }
+}
+
+choice! {
+    /// How the fields of a login reach the HTTP service.
+    Encoding {
+        Json = "json",
+        Form = "form",
+        Query = "query",
+    }
+}
+
 section! {
     /// Who may connect.
     "auth" {
@@ -106,8 +124,20 @@ section! {
         jwt_client_id_claim ["jwt.client_id_claim"]: Option<String> = None;
         /// The claim with the client's own access rules. Tokens need not have it.
         jwt_rules_claim ["jwt.rules_claim"]: String = "rules".to_owned();
+        /// Claims with the values that they must have, such as { username = "${username}" }. The placeholders are those of
+        /// `auth.http.body`.
+        jwt_verify_claims ["jwt.verify_claims"]: Option<Templates> = None;
+        /// "emqx" reads tokens that were made for EMQX, with the claims `acl`, `is_superuser` and `username`.
+        jwt_dialect ["jwt.dialect"]: Dialect = Dialect::Flotte;
         /// The address that decides about logins. It gets a POST with JSON.
         http_url ["http.url"]: Option<Url> = None;
+        /// "emqx" asks a login service that was written for EMQX. `url` may then hold the placeholders of `body`.
+        http_dialect ["http.dialect"]: Dialect = Dialect::Flotte;
+        /// The fields of a login request, such as { user = "${username}" }. The other placeholders are ${password}, ${clientid},
+        /// ${peerhost}, ${cert_common_name} and ${listener}. Unset: the fields of the dialect.
+        http_body ["http.body"]: Option<Templates> = None;
+        /// How these fields are sent: "json" or "form" in a POST, or "query" in a GET.
+        http_encoding ["http.encoding"]: Encoding = Encoding::Json;
         /// The address that gives access rules to clients that have logged in without any.
         http_rules_url ["http.rules_url"]: Option<Url> = None;
         /// The methods whose clients get their rules from `rules_url`.

@@ -22,3 +22,4 @@ pub mod shared;
 pub mod sn;
 pub mod sparkplug;
 pub mod sys;
+mod templates;

@@ -1,7 +1,7 @@
 //! Validation of `[auth.jwt]` and `[auth.http]`.
 
 use super::Checked;
-use crate::auth::{self, Method};
+use crate::auth::{self, Dialect, Method, Placeholder, Templates};
 use crate::load::section::Section as _;
 use crate::{Effective, Url};
 
@@ -32,6 +32,15 @@ impl Checked<'_> {
             if claim.is_some_and(String::is_empty) {
                 self.refuse(key, "expected the name of a claim");
             }
+        }
+        if auth.jwt_dialect == Dialect::Emqx
+            && !auth
+                .jwt_verify_claims
+                .as_ref()
+                .is_some_and(Templates::has_username)
+        {
+            let why = "auth.jwt.verify_claims has no ${username}: a client whose token names no user can choose any user name";
+            self.warnings.push(why.into());
         }
         // Keys of an identity provider also sign tokens for others.
         let is_of_provider = auth.jwt_jwks_url.is_some()
@@ -68,6 +77,27 @@ impl Checked<'_> {
             );
         }
         self.address("auth.http.url", url);
+        if auth.http_dialect == Dialect::Emqx
+            && url
+                .as_ref()
+                .is_some_and(|url| !Placeholder::are_known(&url.uri().to_string()))
+        {
+            self.refuse(
+                "auth.http.url",
+                &format!("the placeholders are {}", Placeholder::listed()),
+            );
+        }
+        let is_in_url = url
+            .as_ref()
+            .is_some_and(|url| url.uri().to_string().contains("${username}"));
+        if !is_in_url
+            && auth
+                .http_body
+                .as_ref()
+                .is_some_and(|body| !body.has_username())
+        {
+            self.warnings.push("auth.http.body has no ${username}: the service cannot check which user a client claims to be".into());
+        }
         self.address("auth.http.rules_url", rules_url);
         if auth.http_ca.is_some() && !url.iter().chain(rules_url).any(Url::is_https) {
             self.refuse("auth.http.ca", "only an address with https has CAs");

@@ -68,7 +68,12 @@ impl Connection {
     /// The time until the client's login expires, if it does.
     pub(super) fn login_left_ms(&self) -> Option<u64> {
         let rights = self.rare.as_ref()?.rights.as_ref()?;
-        Some(rights.subject().ends_at_ms?.saturating_sub(wall_ms()))
+        let ends_at_ms = if rights.subject().is_replaced() {
+            self.session.subject()?.ends_at_ms
+        } else {
+            rights.subject().ends_at_ms
+        };
+        Some(ends_at_ms?.saturating_sub(wall_ms()))
     }
 
     fn log_denied(

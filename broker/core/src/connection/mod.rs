@@ -16,6 +16,7 @@ mod input;
 mod pacing;
 mod packets;
 mod publish;
+mod renewal;
 mod signals;
 mod subscribe;
 mod will;
@@ -139,6 +140,8 @@ struct Rare {
     mountpoint: Option<Mountpoint>,
     /// The client's publish permissions. `None` without ACL rules, or before the first publish unless the login expires.
     rights: Option<Box<Rights>>,
+    /// Set if the client may renew its token.
+    renewal: Option<Rc<renewal::Renewal>>,
     /// Set when a publish finds a link or session group full. Resolves when there is room again.
     full: Option<LocalBoxFuture<'static, ()>>,
     /// A publish that waits for the answer of a full group. Reading pauses meanwhile.

@@ -57,7 +57,8 @@ impl Connection {
             // [MQTT-3.12.4-1]
             Packet::PingReq => self.answer(&Packet::PingResp),
             Packet::Disconnect(disconnect) => Err(self.disconnected(&disconnect)),
-            // AUTH needs a method in CONNECT [MQTT-4.12.0-7], and none is accepted. The decoder rejects all other packets.
+            Packet::Auth(auth) => self.handle_auth(&auth),
+            // The decoder rejects all other packets.
             _ => Err(End::Refused(ReasonCode::ProtocolError)),
         }
     }

@@ -82,7 +82,7 @@ pub(super) fn with_author(
 ) -> OutboxMessage {
     let qos = qos_from(will.qos).unwrap_or(QoS::AtMostOnce);
     let own_rules = subject.own_rules.as_ref();
-    // The client's own rules come first and never change, so only a revoked user could stop such a will.
+    // The client's own rules come first, and a renewal judges the will again. So only a revoked user could stop such a will.
     let is_allowed =
         own_rules.is_some_and(|own| own.allow_publish(subject, topic, qos, will.retain));
     OutboxMessage {
@@ -109,7 +109,7 @@ pub(super) fn author_of(subject: &Subject) -> MessageAuthor {
     MessageAuthor {
         user: subject.username.as_deref().map(Into::into),
         address: subject.ip.map(address_bytes).unwrap_or_default(),
-        has_own_rules: subject.own_rules.is_some(),
+        has_own_rules: subject.denies_by_default(),
         user_epoch: subject.user_epoch(),
         is_allowed: false,
     }

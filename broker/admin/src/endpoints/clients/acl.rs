@@ -165,7 +165,7 @@ pub(crate) fn is_disabled(who: &Subject) -> bool {
 pub(crate) fn name(rule: Refusal, who: &Subject) -> String {
     match rule {
         Refusal::Rule(_) | Refusal::Line(_) => format!("{rule} of the file"),
-        Refusal::Default if who.own_rules.is_some() => {
+        Refusal::Default if who.denies_by_default() => {
             "no rule matches, and the client has its own rules".into()
         }
         Refusal::Default => "no rule matches, so `acl.default` decides".into(),

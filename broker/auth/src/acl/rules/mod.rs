@@ -195,9 +195,10 @@ impl Rules {
 
     /// Own rules list what a client may do, so the configured default must not add to them.
     fn default_for(&self, who: &Subject) -> Effect {
-        match who.own_rules {
-            Some(_) => Effect::Deny,
-            None => self.default,
+        if who.denies_by_default() {
+            Effect::Deny
+        } else {
+            self.default
         }
     }
 

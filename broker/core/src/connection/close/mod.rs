@@ -169,7 +169,9 @@ impl Connection {
             End::Disconnected { expiry_s } => (true, expiry_s),
             // The client should reconnect to another node, so the move does not trigger its will.
             End::Moved => (!is_put_off, (!self.session.is_resumable()).then_some(0)),
-            End::SentAway(ReasonCode::NotAuthorized) => (self.session.is_revoked(), None),
+            End::SentAway(ReasonCode::NotAuthorized) | End::Refused(ReasonCode::NotAuthorized) => {
+                (self.session.is_revoked(), None)
+            }
             End::DisconnectedWithWill { expiry_s } => (false, expiry_s),
             End::Lost | End::Refused(_) | End::Unreadable(_) | End::SentAway(_) => (false, None),
             // The cluster has already ended the connection, but the will waits for this report.

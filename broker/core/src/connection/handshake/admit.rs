@@ -14,7 +14,7 @@ use flotte_mqtt::{ByteStr, ClientId, Version};
 
 use super::arrival::Arrival;
 use crate::admission::Refusal;
-use crate::connection::{access, will};
+use crate::connection::{access, renewal, will};
 use crate::notices::Cause;
 use crate::state::Shared;
 
@@ -71,7 +71,9 @@ impl Arrival {
         if let Some(elsewhere) = shared.departures.reason() {
             return Err(elsewhere.into());
         }
-        if connect.properties.auth_method().is_some() {
+        if let Some(method) = connect.properties.auth_method()
+            && !renewal::is_offered(shared, method)
+        {
             // [MQTT-4.12.0-1]
             return Err(ReasonCode::BadAuthenticationMethod.into());
         }
@@ -188,7 +190,21 @@ impl Arrival {
             client: connect.client_id.as_str(),
             peer: self.peer,
         };
-        let identity = self.worker.shared.auth.authenticate(attempt).await;
+        let auth = &self.worker.shared.auth;
+        let identity = if connect.properties.auth_method().is_some() {
+            let password = connect
+                .properties
+                .auth_data()
+                .map(|data| &data[..])
+                .or(attempt.password);
+            Box::pin(auth.authenticate_token(Attempt {
+                password,
+                ..attempt
+            }))
+            .await
+        } else {
+            auth.authenticate(attempt).await
+        };
         identity.map_err(|error| {
             self.log(Cause::Login(error.log_fields()), || {
                 let who = match attempt.username {

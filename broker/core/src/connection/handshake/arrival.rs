@@ -2,16 +2,21 @@
 
 use std::cell::OnceCell;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use flotte_auth::acl::Rights;
 use flotte_mqtt::{ByteStr, ClientId};
 use flotte_transport::{ForwardedFor, Socket};
+use tracing::Span;
 
-use crate::admission::Refusal;
+use super::admit::Admitted;
+use crate::admission::{Refusal, TRIAL_MS};
 use crate::connection::guard::ConnectionGuard;
-use crate::connection::{Bridging, Deadline, Worker};
+use crate::connection::renewal::Renewal;
+use crate::connection::{Bridging, Deadline, Rare, Worker};
 use crate::session::Signal;
 use crate::state::ListenerInfo;
 
@@ -49,5 +54,28 @@ impl Arrival {
     pub(in crate::connection) fn named(&self) -> &str {
         let of_token = self.of_token.get();
         of_token.map_or(self.claimed.as_str(), ClientId::as_str)
+    }
+
+    /// The state of the new connection that most connections do not need.
+    pub(super) fn rare_state(&self, admitted: &Admitted) -> Option<Box<Rare>> {
+        let renewal = Renewal::new(self, admitted);
+        let may_expire = admitted.subject.ends_at_ms.is_some() || renewal.is_some();
+        let rights = may_expire.then(|| Rights::new(Arc::clone(&admitted.subject)));
+        let mut rare = Rare::new(
+            self.listener.config.mountpoint.clone(),
+            rights,
+            Span::current(),
+        );
+        if renewal.is_some() {
+            rare.get_or_insert_default().renewal = renewal;
+        }
+        if admitted.is_bridge() {
+            rare.get_or_insert_default().is_bridge = true;
+        }
+        if admitted.is_on_trial {
+            rare.get_or_insert_default().trial_ends_ms =
+                NonZeroU64::new(self.worker.wheel.now_ms() + TRIAL_MS);
+        }
+        rare
     }
 }

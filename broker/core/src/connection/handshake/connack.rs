@@ -27,6 +27,12 @@ impl Admitted {
         if self.connect.version == Version::V5 {
             connack.properties = self.capabilities(shared, listener);
         }
+        if let Some(method) = self.connect.properties.auth_method() {
+            // [MQTT-4.12.0-5]
+            connack
+                .properties
+                .push(Property::AuthMethod(method.clone()));
+        }
         if listener.is_sn() {
             let topic_ids = self.topic_ids.iter().cloned();
             for property in topic_ids.filter_map(gateway::property_of) {

@@ -12,13 +12,11 @@ pub(super) mod resuming;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use flotte_auth::acl::Rights;
 use flotte_cluster::eviction::Place;
 use flotte_cluster::handle::Opened;
 use flotte_config::listener::Protocol;
@@ -36,10 +34,9 @@ use super::input::Input;
 use super::publish::wait_queue::WaitQueue;
 use super::worker::Accepted;
 use super::worker::timers::Since;
-use super::{Connection, Rare, Worker, access, read_some};
+use super::{Connection, Worker, access, read_some};
 use crate::activity::Direction;
 use crate::admission::Refusal;
-use crate::admission::TRIAL_MS;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{
@@ -446,17 +443,7 @@ impl Arrival {
             self.signal.raise(Wake::UNAUTHORIZED);
         }
         shared.router.refresh_shares(&session);
-        let is_bridge = admitted.is_bridge();
-        let expiring = admitted.subject.ends_at_ms.is_some();
-        let rights = expiring.then(|| Rights::new(admitted.subject));
-        let mut rare = Rare::new(listener.mountpoint.clone(), rights, Span::current());
-        if is_bridge {
-            rare.get_or_insert_default().is_bridge = true;
-        }
-        if admitted.is_on_trial {
-            rare.get_or_insert_default().trial_ends_ms =
-                NonZeroU64::new(self.worker.wheel.now_ms() + TRIAL_MS);
-        }
+        let rare = self.rare_state(&admitted);
         let mut input = Input::default();
         input.push(rest);
         Connection {

@@ -61,7 +61,7 @@ impl Arrival {
     }
 
     /// The identity in the client's certificate. With `proxy_identity`, a certificate on the socket is the proxy's own.
-    pub(super) fn certificate(&self) -> Option<Box<str>> {
+    pub(in crate::connection) fn certificate(&self) -> Option<Box<str>> {
         match self.listener.config.proxy_identity {
             true => self.proxy_identity.clone(),
             false => self.socket.peer(),
