@@ -12,7 +12,8 @@ USERS = {"FLOTTE_AUTH__CLUSTER": "{}"}
 
 
 def ctl(node: Broker, *words: object) -> str:
-    done = subprocess.run([node.program, "ctl", "--url", f"http://{node.admin}", *map(str, words)], capture_output=True, text=True, check=False)
+    command = [node.program, "ctl", "--url", f"http://{node.admin}", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise CannotMeasure(done.stderr)
     return done.stdout.strip()

@@ -412,6 +412,11 @@ class Chart(unittest.TestCase):
         self.assertEqual(endpoint["scheme"], "https")
         self.assertIn(endpoint["tlsConfig"]["serverName"], objects["Certificate", "flotte-admin-tls"]["spec"]["dnsNames"])
 
+    def test_users_in_the_cluster_replace_the_first_user(self):
+        plain, stored = (str(render({"auth": {"cluster": is_on}})) for is_on in (False, True))
+        self.assertTrue("first-user" in plain and "[auth.cluster]" not in plain)
+        self.assertTrue("first-user" not in stored and "[auth.cluster]" in stored)
+
     def test_only_changes_that_need_a_restart_change_the_pods(self):
         before = workload(RENDERED["everything"])["template"]
         for change, restarts in (

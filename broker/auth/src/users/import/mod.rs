@@ -93,7 +93,7 @@ fn lines(text: &str, options: &Options, problems: &mut Problems) -> Vec<Row> {
             None if content.trim().contains([',', ';', '\t', '"']) => {
                 problems.add(
                     line,
-                    "a table needs a row of titles above, such as `name,password_hash,roles`",
+                    "a table needs a row of titles with `name`, such as `name,password_hash,roles`",
                 );
                 break;
             }
@@ -114,6 +114,12 @@ fn name_and_hash(line: &str) -> Option<(&str, &str)> {
 
 impl Row {
     pub fn check(&self) -> Result<(), String> {
+        if self.name.contains("E+") && self.name.replace(',', ".").parse::<f64>().is_ok() {
+            return Err(format!(
+                "a spreadsheet has rounded the name {}: format its column as text",
+                self.name
+            ));
+        }
         let (hash, roles) = (self.hash.as_deref(), self.roles.as_deref());
         check::user_fields(
             &self.name,

@@ -38,7 +38,12 @@ pub(super) fn parse(text: &str, options: &Options, problems: &mut Problems) -> O
     let head = Head::find(text)?;
     let mut import = Import::default();
     for (at, (title, column)) in head.titles.iter().zip(&head.columns).enumerate() {
-        if column.is_none() && !title.trim().is_empty() {
+        if ["enabled", "active"].contains(&title.trim().to_lowercase().as_str()) {
+            problems.add(
+                head.line,
+                format!("the column {title:?} must be `disabled`, with the opposite values"),
+            );
+        } else if column.is_none() && !title.trim().is_empty() {
             import.ignored.push(title.into());
         } else if column.is_some() && head.columns[..at].contains(column) {
             problems.add(
@@ -144,7 +149,7 @@ impl Head {
         let is_table = self.columns.iter().flatten().count() > 1;
         let is_open = raw.trim().contains('\n') && raw.matches('"').count() % 2 == 1;
         let why = if is_open || known().any(|(cell, _)| cell.contains('\n')) {
-            "a quotation mark is not closed"
+            "a quotation mark is not closed in its line"
         } else if raw.trim_start().starts_with('#') {
             "CSV has no comments: remove the line, or put its first cell in quotation marks"
         } else if record
@@ -157,6 +162,10 @@ impl Head {
             "the row has only one cell: separate the cells as the titles are"
         } else if is_table && known().all(|(cell, column)| Column::named(cell) == *column) {
             "the row repeats the titles"
+        } else if known().any(|(cell, column)| {
+            matches!(column, Some(Column::Password | Column::Salt)) && has_bare_padding(cell, raw)
+        }) {
+            "a password or salt begins or ends with a space: remove it, or put the cell in quotation marks"
         } else {
             return Ok(());
         };
@@ -187,7 +196,7 @@ impl Head {
                     || check_hash(password).is_ok() =>
             {
                 return Err(
-                    "the password seems to be a hash: call the column `password_hash`".into(),
+                    "the password seems to be a hash, or has a salt or --salt-position: call the column `password_hash`".into(),
                 );
             }
             (_, None, None) => None,
@@ -236,7 +245,7 @@ impl Column {
                 .as_str()
             {
                 "name" | "user" | "username" | "userid" => Column::Name,
-                "password" => Column::Password,
+                "password" | "passwd" => Column::Password,
                 "passwordhash" | "hash" => Column::Hash,
                 "secret" => Column::Secret,
                 "salt" => Column::Salt,
@@ -255,6 +264,11 @@ fn reader(text: &str, delimiter: u8) -> Reader<&[u8]> {
         .flexible(true)
         .delimiter(delimiter)
         .from_reader(text.as_bytes())
+}
+
+fn has_bare_padding(cell: &str, raw: &str) -> bool {
+    !["", cell].contains(&cell.trim())
+        && !raw.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))
 }
 
 fn is_formula(cell: &str) -> bool {

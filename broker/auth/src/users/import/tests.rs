@@ -81,6 +81,12 @@ fn a_bad_row_is_named_without_its_credential() {
             "name,password\na,\"x\nb,hunter2\"\n",
             "line 2: a quotation mark",
         ),
+        (
+            "name, password\na,\" x\"\nb, hunter2\n",
+            "line 3: a password or salt begins",
+        ),
+        ("name\n8.61234E+14\n", "line 2: a spreadsheet"),
+        ("name,Enabled\na,false\n", "line 1: the column"),
         ("name,user\na,b\n", "line 1: the column"),
         ("a:hunter2\n", "line 1: not a `user:hash`"),
         ("a,hunter2\n", "line 1: a table needs"),

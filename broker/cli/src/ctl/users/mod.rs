@@ -106,6 +106,9 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
                 "the secret of {} is shown only now",
                 Visible(&user.name)
             ));
+            if user.disabled {
+                note("the user is still disabled: see `flotte ctl users enable`");
+            }
             write(&format!("{secret}\n"))?;
         }
         None => write(&(table(std::slice::from_ref(&user)) + &rule_lines(&user.rules)))?,
