@@ -152,19 +152,16 @@ fn each_refusal_costs_a_hash_in_each_store_and_no_secret_is_shown() {
         }
         assert_eq!(code(&node, login("ann", "second-word")).await, OK);
     });
-    let secrets = [
-        "first-word",
-        "second-word",
-        &device.secret,
-        "$argon2id$v=",
-        "$secret$",
-    ];
-    let list = get(&node, "users").to_string();
-    assert!(
-        list.contains("ann") && !secrets.iter().any(|secret| list.contains(secret)),
-        "{list}"
-    );
     node.wait_logged(r#"{"name":"ann","password":"(hidden)"} result=200"#);
+    let (secrets, list) = (
+        ["first-word", "second-word", &device.secret],
+        get(&node, "users").to_string(),
+    );
+    assert!(list.contains("ann"), "{list}");
+    // The hashes belong on the disk, but nowhere else.
+    for hidden in secrets.iter().chain(&["$argon2id$v=", "$secret$"]) {
+        assert!(!list.contains(hidden) && !node.logged(hidden), "{hidden}");
+    }
     assert_kept_secret(node, &secrets);
 }
 
