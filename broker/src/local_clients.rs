@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use flotte_admin as admin;
 use flotte_cluster::clients::budget::Memory;
 use flotte_cluster::handle::{
-    AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, Shed, Unsettled, Wanted,
+    AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, PresenceRound, Shed, Unsettled, Wanted,
 };
 use flotte_cluster::wire::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
@@ -123,6 +123,13 @@ impl Local for LocalClients {
             return futures::future::ready(None).boxed();
         };
         outbox::publish(shared, entry, key, wanted).boxed()
+    }
+
+    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, bool> {
+        let Some(shared) = self.shared.get().cloned() else {
+            return futures::future::ready(false).boxed();
+        };
+        flotte_core::sys::publish_presence(shared, round).boxed()
     }
 
     fn clients(&self, request: ClientsRequest) -> BoxFuture<'static, ClientsResponse> {

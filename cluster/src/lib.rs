@@ -35,9 +35,9 @@ pub mod wire {
         AclDecision, AclTest, Addressee, AdminQuery, BranchesAsked, ChangeWill, ClientSession,
         ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply,
         Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients,
-        Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, Publication, QueueLimits,
-        QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick, ShareStrategy,
-        SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage, TopicSummary,
-        TraceContext,
+        Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PresenceEvent, Publication,
+        QueueLimits, QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick,
+        ShareStrategy, SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage,
+        TopicSummary, TraceContext,
     };
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::budget::Memory;
+use flotte_cluster_steps::duties::presence::Round as PresenceRound;
 use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
@@ -34,6 +35,9 @@ pub trait Local: Send + Sync + 'static {
         key: OutboxKey,
         wanted: Wanted,
     ) -> BoxFuture<'static, Option<AllEnqueued>>;
+    /// Publishes presence events, whose times are dates. Resolves to whether each destination has enqueued them or is gone.
+    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, bool>;
+
     /// Ends all connections and sessions, without wills, because this incarnation has ended. Resolves when all are ended.
     fn reset(&self) -> BoxFuture<'static, ()>;
     /// Answers an operator's query about the local clients.

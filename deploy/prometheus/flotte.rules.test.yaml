@@ -835,3 +835,19 @@ tests:
               summary: "The Flotte cluster flotte is near its limit session.durable_max"
               description: "92% of it is taken. `flotte ctl doctor` names the node, and says what to do."
               runbook_url: deploy/docs/monitoring.md#flottelimitnear
+
+  - name: presence events wait
+    interval: 1m
+    input_series:
+      - series: flotte_presence_lag_seconds{job="flotte", instance="a"}
+        values: 0 40 1 60+60x4
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlottePresenceBehind, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FlottePresenceBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "The presence events of the Flotte cluster flotte are late"
+              description: "A session group with a subscriber has no majority, or is overloaded. `flotte ctl groups` shows it."
+              runbook_url: deploy/docs/monitoring.md#flottepresencebehind

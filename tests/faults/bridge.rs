@@ -3,15 +3,13 @@
 //! order, and at QoS 2 once.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotte_tests::bridge::{wait_for, wait_up};
 use flotte_tests::{
-    Broker, Client, Cluster, Launch, Received, Relay, Version, admin, connect, puback, pubcomp,
-    publish, pubrec, pubrel, until,
+    Broker, Cluster, Launch, Relay, admin, puback, pubcomp, publish, pubrec, pubrel, until,
 };
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -19,8 +17,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
 
-/// How long a client waits for an answer before it tries another node.
-const PATIENCE: Duration = Duration::from_secs(1);
+use crate::roaming::Roaming;
+
 const HEAL_LIMIT: Duration = Duration::from_secs(60);
 /// The pause between two numbers of one stream.
 const PACE: Duration = Duration::from_millis(10);
@@ -188,53 +186,6 @@ async fn suffer(
         }
     }
     block_in_place(|| cluster.wait_ready());
-}
-
-/// A client with a durable session that moves on to the next node after any failure.
-struct Roaming {
-    client: Client,
-    addresses: Vec<SocketAddr>,
-    id: String,
-}
-
-impl Roaming {
-    async fn new(addresses: &[SocketAddr], id: String) -> Roaming {
-        let mut addresses = addresses.to_vec();
-        let client = Self::connect(&mut addresses, &id).await;
-        Roaming {
-            client,
-            addresses,
-            id,
-        }
-    }
-
-    async fn reconnect(&mut self) {
-        self.client = Self::connect(&mut self.addresses, &self.id).await;
-    }
-
-    async fn connect(addresses: &mut [SocketAddr], id: &str) -> Client {
-        loop {
-            addresses.rotate_left(1);
-            if let Ok(mut client) = Client::try_dial(addresses[0], Version::V311).await {
-                client.patience = PATIENCE;
-                client.try_send(connect(id).resume()).await.ok();
-                if matches!(client.next_or_end().await, Ok(Some(answer)) if answer.reason() == 0) {
-                    return client;
-                }
-            }
-            sleep(5 * PACE).await;
-        }
-    }
-
-    /// `None` after a reconnect.
-    async fn next(&mut self) -> Option<Received> {
-        self.client.patience = PATIENCE;
-        let packet = self.client.next_or_end().await.ok().flatten();
-        if packet.is_none() {
-            self.reconnect().await;
-        }
-        packet
-    }
 }
 
 /// Publishes 1, 2, 3 and so on, one at a time. Returns the last number.

@@ -2,6 +2,7 @@
 //! and the recorded history is checked. A failure prints the seed, the steps so far, violations with their events, and the path
 //! of the history. `flotte verify` runs in parallel; its clients have durable sessions and change nodes. A second kind of run, in
 //! `durable`, breaks several nodes at once and checks durable sessions. A third, in `bridge`, breaks a bridge.
+//! A fourth, in `fleet`, judges revocations and presence events.
 //!
 //! `FLOTTE_TEST_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
 //! changes the membership and has runs with seven and nine nodes. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.
@@ -11,9 +12,11 @@ mod arena;
 mod bridge;
 mod checker;
 mod durable;
+mod fleet;
 mod history;
 mod load;
 mod power;
+mod roaming;
 mod schedule;
 
 use std::collections::BTreeMap;
@@ -48,7 +51,7 @@ const DURABLE_SESSIONS: u64 = 4;
 /// The kinds of long runs. The seed selects one entry.
 const RUNS: [&[&str]; 6] = [
     &["zones", "durable"],
-    &["live"],
+    &["live", "fleet"],
     &["single", "seven"],
     &["mixed", "disks"],
     &["upgraded"],
@@ -321,6 +324,11 @@ fn a_bridge_loses_nothing_on_a_connection_that_breaks() {
     block_on(bridge::run(first_seed(), 1));
 }
 
+#[test]
+fn revocations_hold_and_presence_is_true_through_faults() {
+    block_on(fleet::run(first_seed(), Length::Short, 3, SHORT_FAULTS));
+}
+
 /// Runs consecutive seeds until the time is up.
 #[test]
 #[ignore = "tests/run --long --minutes N runs it"]
@@ -353,6 +361,7 @@ fn long_run(seed: u64, kind: &str) {
         // A short run changes no members. Removing the old node would raise the feature level.
         ("mixed", old) => block_on(run(seed, Length::Short, 3, old)),
         ("bridge", _) => block_on(bridge::run(seed, 6)),
+        ("fleet", _) => block_on(fleet::run(seed, Length::Long, 5, LONG_FAULTS)),
         ("disks", _) => durable(Setting::BadDisks),
         ("single", _) => durable(Setting::Single),
         ("seven", _) => durable(Setting::Seven),

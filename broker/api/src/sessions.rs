@@ -11,6 +11,8 @@ pub struct SessionsQuery {
     pub prefix: Option<String>,
     /// The user name. Empty selects the clients without one.
     pub user: Option<String>,
+    /// Only connected clients, or only offline ones.
+    pub connected: Option<bool>,
     /// The size of the page: 100 by default, at most 1,000.
     pub limit: Option<usize>,
     /// `next` of the previous page.
@@ -26,6 +28,12 @@ pub struct Session {
     /// The node that the client is connected to. `None` while the client is offline.
     pub node: Option<String>,
     pub connected: bool,
+    /// The number of the latest connection, as in presence events. Each connection of a client has a higher one.
+    #[serde(default)]
+    pub epoch: Option<u64>,
+    /// RFC 3339, UTC. `None` while the client is offline, or if it has connected below feature level 10.
+    #[serde(default)]
+    pub connected_since: Option<String>,
     /// RFC 3339, UTC. `None` while the client is connected.
     pub away_since: Option<String>,
     /// How long the session outlives its connection. `None` means forever, and 0 means not at all.

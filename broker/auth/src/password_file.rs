@@ -119,6 +119,11 @@ impl PasswordTable {
         summary
     }
 
+    /// Each name with its hash.
+    pub(crate) fn hashes(&self) -> impl Iterator<Item = (&str, &Hash)> {
+        self.users.iter().map(|user| (&*user.name, &user.hash))
+    }
+
     /// Reads a file; blocks. Invalid lines are logged and returned by [`PasswordTable::problems`]. They make the whole file
     /// invalid only if no line names a user.
     pub fn read(path: &Path) -> Result<Self, PasswordFileError> {

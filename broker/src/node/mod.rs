@@ -18,7 +18,7 @@ use flotte_cluster::handle::{Cluster, FatalError};
 use flotte_config::auth::Method;
 use flotte_config::log::Format;
 use flotte_config::{Config, Loaded, Sources};
-use flotte_core::activity::{Presence, Ring};
+use flotte_core::activity::{Reports, Ring};
 use flotte_core::admission::{Admission, watch_memory};
 use flotte_core::connection::Workers;
 use flotte_core::drain::legacy_sessions;
@@ -27,7 +27,7 @@ use flotte_core::metrics;
 use flotte_core::notices::Notices;
 use flotte_core::router::Router;
 use flotte_core::state::{Bridges, Listeners, PendingConnects, Shared};
-use flotte_core::sys::{Sys, publish_client_events};
+use flotte_core::sys::{Sys, begin_presence, publish_client_events};
 use flotte_files::{Files, NOBODY};
 use flotte_log as log;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -227,6 +227,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     tokio::spawn(Arc::clone(shared).maintain_events());
     tokio::spawn(publish_client_events(Arc::clone(shared)));
+    tokio::spawn(begin_presence(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);
         shared
@@ -265,7 +266,8 @@ fn shared_state(
         auth,
         notices,
         events,
-        presence: config.sys.client_events.then(Presence::default),
+        client_events: config.sys.client_events.then(Reports::default),
+        early_connections: Default::default(),
         listeners: Listeners(listeners.iter().map(Listener::info).cloned().collect()),
         bridges: Bridges::new(&config.bridges),
         connections: Default::default(),

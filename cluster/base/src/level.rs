@@ -103,6 +103,9 @@ impl FeatureLevel {
     /// The meta group holds users and roles.
     pub const USERS: FeatureLevel = FeatureLevel(10);
 
+    /// Session groups record when clients connect, and keep presence events.
+    pub const PRESENCE: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

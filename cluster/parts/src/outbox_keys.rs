@@ -28,8 +28,10 @@ impl OutboxKeys {
     /// Like `insert`, and keeps the log index of a new key.
     pub fn insert_at(&mut self, key: &OutboxKey, index: u64) -> bool {
         let keys = self.groups.entry(key.group).or_default();
-        keys.floor = keys.floor.max(key.floor);
-        keys.taken = keys.taken.split_off(&keys.floor);
+        if key.floor > keys.floor {
+            keys.floor = key.floor;
+            keys.taken = keys.taken.split_off(&keys.floor);
+        }
         let is_new = key.key >= keys.floor && !keys.taken.contains_key(&key.key);
         keys.taken.extend(is_new.then_some((key.key, index)));
         is_new

@@ -13,8 +13,8 @@ use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge, PurgeReply,
-    StorageLimit, StoreTopicId, TopicSummary,
+    BeginPresence, ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge,
+    PurgeReply, StorageLimit, StoreTopicId, TopicSummary,
 };
 use futures::future::BoxFuture;
 use prost::Message;
@@ -44,6 +44,8 @@ pub struct Opened {
     pub overtakes: bool,
     /// The session is new, although the disks of its group are full.
     pub is_on_trial: bool,
+    /// The connection has presence events. It has none if the feature level was too low.
+    pub has_presence: bool,
     /// What earlier connections of the client gave to [`Cluster::order_topic`].
     pub ordered_topics: Vec<u32>,
     pub older_ordered_topics: Option<TopicSummary>,
@@ -123,6 +125,7 @@ impl Cluster {
         Ok(Opened {
             outbox,
             is_on_trial,
+            has_presence: open.presence_node.is_some(),
             epoch: reply.epoch,
             session_present: reply.session_present,
             incarnation: incarnation.me.incarnation,
@@ -290,6 +293,19 @@ impl Cluster {
             .await?;
         self.release(reserved, index, user);
         ChangeWillReply::decode(reply).map_err(|_| Refused::NotServing)
+    }
+
+    /// Asks for the presence events of an open connection. The cluster must have
+    /// [`PRESENCE`](flotte_cluster_base::level::FeatureLevel::PRESENCE).
+    pub async fn begin_presence(&self, client: Bytes, epoch: u64) -> Result<(), Refused> {
+        let (incarnation, node) = (self.incarnation()?, self.node_name());
+        let group = incarnation.group_of(&client);
+        let begin = Command::BeginPresence(BeginPresence {
+            client,
+            epoch,
+            node,
+        });
+        incarnation.proposers.session(group, begin).await.map(drop)
     }
 
     /// Commits the end of a connection. Retries until the commit succeeds or this incarnation ends.

@@ -51,6 +51,7 @@ pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
+pub use flotte_cluster_steps::duties::presence::Round as PresenceRound;
 use flotte_cluster_steps::lease::Lease;
 pub use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_cluster_steps::link::{Forwarded, Pushed, SizeClass};

@@ -46,6 +46,9 @@ impl Local for Nobody {
     ) -> BoxFuture<'static, Option<AllEnqueued>> {
         Box::pin(async { None })
     }
+    fn publish_presence(&self, _: crate::handle::PresenceRound) -> BoxFuture<'static, bool> {
+        Box::pin(async { true })
+    }
     fn reset(&self) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }

@@ -418,3 +418,13 @@ groups:
           summary: "The bridge {{ $labels.bridge }} of the Flotte cluster {{ $labels.job }} is more than five minutes behind"
           description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
           runbook_url: deploy/docs/monitoring.md#flottebridgebehind
+
+      - alert: FlottePresenceBehind
+        expr: max by (namespace, job) (flotte_presence_lag_seconds) > 30
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The presence events of the Flotte cluster {{ $labels.job }} are late"
+          description: "A session group with a subscriber has no majority, or is overloaded. `flotte ctl groups` shows it."
+          runbook_url: deploy/docs/monitoring.md#flottepresencebehind

@@ -659,6 +659,51 @@ pub struct TransferResponse {
     #[prost(string, tag = "1")]
     pub rejected: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceEvent {
+    /// Grows with each event of the group.
+    #[prost(uint64, tag = "1")]
+    pub key: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub client: ::prost::bytes::Bytes,
+    #[prost(string, optional, tag = "3")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the connection's node.
+    #[prost(string, tag = "4")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    /// State time.
+    #[prost(uint64, tag = "6")]
+    pub time_ms: u64,
+    /// Why the connection ended; unset = it began.
+    #[prost(string, optional, tag = "7")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// In a snapshot, it comes before the events.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceHead {
+    #[prost(uint64, tag = "1")]
+    pub last_key: u64,
+    #[prost(uint64, tag = "2")]
+    pub dropped: u64,
+}
+/// Asks for the events of a connection whose Open could not, because the feature level was too low.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginPresence {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+}
+/// The events with a key below `floor` are in all their queues.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceDone {
+    #[prost(uint64, tag = "1")]
+    pub floor: u64,
+}
 /// One Raft entry of a group: the batches of several proposers, with one timestamp.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupEntry {
@@ -1804,7 +1849,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70, 71"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70, 71, 72, 73"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -1876,6 +1921,10 @@ pub mod session_command {
         RefusePublish(super::RefusePublish),
         #[prost(message, tag = "71")]
         OrderTopic(super::OrderTopic),
+        #[prost(message, tag = "72")]
+        BeginPresence(super::BeginPresence),
+        #[prost(message, tag = "73")]
+        PresenceDone(super::PresenceDone),
     }
 }
 /// A message that a session group stores until it is published: a will, or a QoS 2 publish of a durable session.
@@ -1969,6 +2018,9 @@ pub struct Open {
     /// Set for a client of MQTT-SN, whose durable session keeps its will for later connections. From feature level 9 on.
     #[prost(message, optional, tag = "12")]
     pub sn: ::core::option::Option<SnOpen>,
+    /// The name of the proposing node, if the connection has presence events. From feature level 10 on.
+    #[prost(string, optional, tag = "13")]
+    pub presence_node: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnOpen {
@@ -2182,6 +2234,9 @@ pub struct Close {
     pub ended_index: u64,
     #[prost(uint64, tag = "60")]
     pub ended_ms: u64,
+    /// For the presence event; unset = the client was never accepted.
+    #[prost(string, optional, tag = "9")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Marks a client as offline because its owner is Down or superseded.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2961,7 +3016,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -3012,6 +3067,10 @@ pub mod group_record {
         MixedTopics(super::MixedTopicsRecord),
         #[prost(message, tag = "64")]
         OrderedTopics(super::ClientTopicsRecord),
+        #[prost(message, tag = "65")]
+        PresenceHead(super::PresenceHead),
+        #[prost(message, tag = "66")]
+        PresenceEvent(super::PresenceEvent),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.
@@ -3094,6 +3153,12 @@ pub struct ClientRecord {
     /// From feature level 9 on.
     #[prost(message, optional, tag = "12")]
     pub sn: ::core::option::Option<SnRecord>,
+    /// State time of the latest Open; 0 = unknown. From feature level 10 on, like the next field.
+    #[prost(uint64, tag = "15")]
+    pub opened_ms: u64,
+    /// As in Open, until the connection ends.
+    #[prost(string, optional, tag = "16")]
+    pub presence_node: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// What the durable session of an MQTT-SN client keeps beyond that of MQTT.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4245,6 +4310,9 @@ pub struct SummaryPage {
     /// Only this client.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub client: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Only connected, or only offline clients. Versions up to 0.4.0 ignore it.
+    #[prost(bool, optional, tag = "5")]
+    pub connected: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientsResponse {
@@ -4260,6 +4328,9 @@ pub struct ClientsResponse {
     /// The result of `summaries`, ordered by client id.
     #[prost(message, repeated, tag = "4")]
     pub summaries: ::prost::alloc::vec::Vec<ClientSummary>,
+    /// With `summaries`: the log index of each replica before it was read. Versions up to 0.4.0 leave it empty.
+    #[prost(map = "uint32, uint64", tag = "14")]
+    pub group_indexes: ::std::collections::HashMap<u32, u64>,
     #[prost(message, repeated, tag = "6")]
     pub groups: ::prost::alloc::vec::Vec<LedGroup>,
     /// The result of `acl_test`; unset = the client is not connected to the callee as this user.
@@ -4341,6 +4412,11 @@ pub struct ClientSummary {
     pub queue: ::core::option::Option<QueueSummary>,
     #[prost(uint32, tag = "8")]
     pub group: u32,
+    /// Of the latest connection; 0 = unknown.
+    #[prost(uint64, tag = "9")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "10")]
+    pub opened_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueSummary {

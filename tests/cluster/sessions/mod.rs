@@ -4,6 +4,7 @@ mod durable;
 mod flow;
 mod held_wills;
 mod presence;
+mod presence_events;
 mod refusals;
 mod remote;
 mod replay;

@@ -1,6 +1,7 @@
 //! Injects faults into real nodes and one more temporary node, the guest. If namespaces are permitted, each node has
 //! its own address and can be partitioned. Clients run on the host, so partitions never block them.
 
+mod admin_ports;
 mod bad_disks;
 mod members;
 mod moves;
@@ -9,6 +10,7 @@ mod outages;
 mod versions;
 mod zones;
 
+pub use admin_ports::AdminPort;
 pub use outages::Cause;
 pub use zones::zone_of;
 

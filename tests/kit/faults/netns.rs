@@ -214,7 +214,15 @@ impl Netns {
         node: u8,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let path = format!("/run/netns/{}", self.name(node));
+        Self::inside_named(&self.name(node), work)
+    }
+
+    /// As [`Netns::inside`], for a task that knows only the name of the namespace.
+    pub fn inside_named<T: Send + 'static>(
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let path = format!("/run/netns/{name}");
         let thread = std::thread::spawn(move || {
             let namespace = std::fs::File::open(path).expect("the namespace exists");
             let network = Some(LinkNameSpaceType::Network);

@@ -18,6 +18,8 @@ pub(crate) struct Access {
     ignores_users: bool,
     #[serde(default)]
     has_cluster_users: bool,
+    #[serde(default)]
+    conflicting_users: usize,
 }
 
 impl Access {
@@ -29,6 +31,7 @@ impl Access {
             ignores_users: !shared.auth.has_cluster_users()
                 && shared.cluster().read_users(|users| users.user_count() > 0),
             has_cluster_users: shared.auth.has_cluster_users(),
+            conflicting_users: shared.auth.conflicting_users(),
         }
     }
 }
@@ -53,6 +56,14 @@ pub(crate) fn compare(all: &[(&str, Access)]) -> Vec<Finding> {
                 "add the table `[auth.cluster]` to its configuration, and restart it",
             )
             .at(node);
+        }
+        if let count @ 1.. = access.conflicting_users {
+            let found = format!(
+                "users with one password in the cluster and another in the password file: {count}"
+            );
+            let advice =
+                "remove them from the file: only the first login method that knows a user counts";
+            return Judgement::warn("access", found, advice).at(node);
         }
         let mut found = Vec::new();
         if access.users.names != usual.names {

@@ -10,5 +10,6 @@ pub(crate) mod machine;
 pub(crate) mod measurements;
 pub(crate) mod members;
 pub(crate) mod network;
+pub(crate) mod presence;
 pub(crate) mod replicas;
 pub(crate) mod survival;

@@ -64,6 +64,7 @@ impl NearLimits {
     fn uses(&self, shared: &Shared, status: &Status) -> Vec<LimitUse> {
         let mut all = of_node(shared);
         all.extend(of_retained(shared, status));
+        all.push(of_users(shared));
         let quotas = self.0.lock();
         all.extend(QUOTAS.map(|quota| of_quota(quota, &quotas)));
         all
@@ -110,6 +111,15 @@ fn of_node(shared: &Shared) -> Vec<LimitUse> {
     ];
     all.extend(listeners.max_by_key(LimitUse::percent));
     all
+}
+
+fn of_users(shared: &Shared) -> LimitUse {
+    LimitUse {
+        name: "users_memory",
+        used: shared.cluster().read_users(|users| users.memory()),
+        max: Some(shared.cluster().users_memory_max()),
+        sentence: "users and roles take {} of their memory, and further ones are refused: remove some, or give the smallest node more memory".into(),
+    }
 }
 
 fn of_retained(shared: &Shared, status: &Status) -> [LimitUse; 3] {

@@ -60,6 +60,23 @@ impl Authenticator {
         self.users.as_ref()?.account(name?)
     }
 
+    /// The number of users who have one password in the cluster, and another in the password file.
+    pub fn conflicting_users(&self) -> usize {
+        let Some((users, passwords)) = self.users.as_ref().zip(self.passwords.as_ref()) else {
+            return 0;
+        };
+        let differs = |(name, filed): &(&str, &Hash)| {
+            let stored = users.directory.entry(name).map(|entry| entry.user.hash);
+            stored.is_some_and(|stored| {
+                !stored.is_empty()
+                    && !Hash::parse(&stored)
+                        .is_ok_and(|stored| stored.as_bytes() == filed.as_bytes())
+            })
+        };
+        let table = Arc::clone(&passwords.table.read());
+        table.hashes().filter(differs).count()
+    }
+
     /// Hashes a new password, in turn with the logins. `None` if too many of them wait.
     pub async fn hash_password(&self, password: String) -> Option<String> {
         let permit = self

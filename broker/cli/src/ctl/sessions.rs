@@ -25,6 +25,9 @@ pub(super) enum SessionsCommand {
         /// List only the sessions whose client identifier begins with this text.
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
+        /// List only the sessions whose client is not connected.
+        #[arg(long)]
+        offline: bool,
     },
     /// Show the session of one client.
     Show {
@@ -53,10 +56,16 @@ pub(super) fn run(
     let all = SessionsCommand::List {
         user: None,
         prefix: None,
+        offline: false,
     };
     match command.unwrap_or(all) {
-        SessionsCommand::List { user, prefix } => {
-            let asked = given([("user", user), ("prefix", prefix)]);
+        SessionsCommand::List {
+            user,
+            prefix,
+            offline,
+        } => {
+            let connected = offline.then(|| "false".to_owned());
+            let asked = given([("user", user), ("prefix", prefix), ("connected", connected)]);
             let exit = list(api, json, "/sessions", asked, sessions)?;
             if !json
                 && let Ok(Status {

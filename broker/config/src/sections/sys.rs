@@ -10,5 +10,8 @@ section! {
         /// Whether this node publishes `$SYS/brokers/NODE/clients/ID/connected` and `.../disconnected` for its clients, with the
         /// fields of EMQX 5. They show client identifiers, user names and addresses to everybody who may subscribe to them.
         client_events: bool = false;
+        /// Whether the cluster publishes `$SYS/presence/ID` when a client of this node connects or disconnects: at QoS 1, in order,
+        /// and also if the node dies. Set it on all nodes. The events show client identifiers and user names to their subscribers.
+        presence: bool = false;
     }
 }

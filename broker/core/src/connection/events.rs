@@ -44,8 +44,8 @@ impl Arrival {
             user: clipped(user, NAME_BYTES_MAX),
         }));
         shared.record(admitted.client.as_str(), &event.at_address(self.address()));
-        if let Some(presence) = &shared.presence {
-            presence.report(Report {
+        if let Some(reports) = &shared.client_events {
+            reports.report(Report {
                 client: admitted.client.clone(),
                 username: username.clone(),
                 ip: self.address().map(|address| address.ip()),
@@ -127,6 +127,9 @@ impl Connection {
     pub(super) fn note_end(&self, end: &End) {
         let (shared, client) = (&self.worker.shared, &self.session.client);
         self.session.note_overflows();
+        if shared.config.sys.presence {
+            shared.early_connections.remove(client, self.epoch);
+        }
         // After a takeover, a resumed session describes the new connection.
         let info = self.session.client_info();
         let info = info.filter(|_| self.session.epoch() == self.epoch);
@@ -135,8 +138,8 @@ impl Connection {
         let (reason, emqx_reason, detail) = self.explain(end);
         let event = Event::described(Kind::Disconnected, reason, &detail).at_address(address);
         shared.record(client.as_str(), &event);
-        if let Some(presence) = &shared.presence {
-            presence.report(Report {
+        if let Some(reports) = &shared.client_events {
+            reports.report(Report {
                 client: client.clone(),
                 connected_at_ms: info.as_ref().map_or(0, |info| info.connected_at_ms),
                 username: info.and_then(|info| info.username),
@@ -149,6 +152,12 @@ impl Connection {
                 },
             });
         }
+    }
+
+    /// The reason in the presence event, if this node asks for events.
+    pub(super) fn presence_reason(&self, end: &End) -> Option<String> {
+        let is_wanted = self.worker.shared.config.sys.presence;
+        is_wanted.then(|| self.explain(end).0.to_owned())
     }
 
     /// Records an event of this client that has a label and a sentence.

@@ -102,6 +102,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_bridge_lag_seconds", "Age of the oldest message in flotte_bridge_queue_messages"),
     ("flotte_bans", "Bans in force in the cluster"),
     ("flotte_users", "Users that the cluster stores"),
+    ("flotte_presence_lag_seconds", "Age of the oldest presence event that waits in a group that this node leads"),
     ("flotte_users_memory_bytes", "Estimated memory that users and roles take on each node"),
     ("flotte_users_memory_limit_bytes", "Limit of flotte_users_memory_bytes"),
     ("flotte_retained_messages", "Retained messages in the cluster"),

@@ -19,6 +19,9 @@ pub fn insert(text: &mut String, led: &[LedSessions]) {
         ("flotte_copies_expired_total", expired),
         ("flotte_copies_dropped_total", dropped),
         ("flotte_copies_queued", queued),
+        ("flotte_sys_events_dropped_total", |led| {
+            one(led.presence_dropped)
+        }),
     ];
     for (name, samples) in families {
         let mut lines = String::new();
@@ -88,6 +91,8 @@ mod tests {
             sessions: 1,
             bytes: 0,
             lag: 0,
+            presence_lag_ms: 0,
+            presence_dropped: 0,
         };
         insert(&mut text, &[led]);
         let begin = "# TYPE flotte_copies_accepted_total counter\n\

@@ -64,10 +64,20 @@ impl Router {
         let mut matched = self.matched(&message.topic, &message.publisher);
         // A connected durable session gets the message directly. Its session group would deliver it a second time.
         matched.groups.clear();
-        match matched.is_empty() {
-            // Do not count it as an unmatched publish.
-            true => self.show(message, &matched),
-            false => drop(self.route(message, &matched, None)),
+        self.route_own(message, &matched, None);
+    }
+
+    /// Like [`Router::route`], but a message for nobody does not count as an unmatched publish.
+    pub fn route_own(
+        self: &Arc<Self>,
+        message: &Outgoing,
+        matched: &Matched,
+        completion: Option<&Arc<Completion>>,
+    ) {
+        if matched.is_empty() {
+            self.show(message, matched);
+        } else {
+            self.route(message, matched, completion);
         }
     }
 
@@ -204,7 +214,7 @@ impl Router {
         let now = LazyCell::new(now_ms);
         let (mut frames, mut framed) = (Frames::default(), 0);
         let mut shared: Option<Arc<Message>> = None;
-        // The node's own `$SYS` messages never go through a session group.
+        // The node's own `$SYS` messages at QoS 0 never go through a session group.
         let is_of_client = message.origin.is_some() || message.dedup_key.is_some();
         let stores_qos0 = self.queue.qos0 && is_of_client;
         let is_plain = Frames::suit(message);

@@ -32,12 +32,13 @@ use flotte_mqtt::topic::TopicName;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::activity::{Presence, Ring};
+use crate::activity::{Reports, Ring};
 use crate::admission::Admission;
 use crate::notices::dollar_topics::DollarWarnings;
 use crate::notices::{Cause, Notices};
 use crate::router::{AckTarget, Completion, Router};
 use crate::session::{Limits, Registry, Session};
+use crate::sys::EarlyConnections;
 
 /// The longest time that a Close waits for the client's publishes to be routed.
 const ROUTING_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -62,7 +63,8 @@ pub struct Shared {
     /// The recent events of clients.
     pub events: Ring,
     /// The connects and disconnects that wait to be published under `$SYS`. `None` if that is off.
-    pub presence: Option<Presence>,
+    pub client_events: Option<Reports>,
+    pub early_connections: EarlyConnections,
     pub listeners: Listeners,
     pub bridges: Bridges,
     pub departures: Departures,

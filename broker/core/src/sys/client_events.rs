@@ -19,11 +19,11 @@ const ID_BYTES_MAX: usize = 1_024;
 
 /// Publishes the reports of connections. Returns at once if `sys.client_events` is off.
 pub async fn publish_client_events(shared: Arc<Shared>) {
-    let Some(presence) = &shared.presence else {
+    let Some(reports) = &shared.client_events else {
         return;
     };
     let node = shared.cluster().node_name();
-    while let Some(report) = presence.next().await {
+    while let Some(report) = reports.next().await {
         if let Some(message) = message(&node, &report) {
             shared.router.publish_own(&message.into());
             flush_dirty(shared.cluster().lease());
@@ -70,7 +70,7 @@ fn message(node: &str, report: &Report) -> Option<Message> {
 }
 
 /// Makes one topic level of a client identifier. Different identifiers give different levels, because `%` is encoded, too.
-fn level_of(client: &str) -> String {
+pub(super) fn level_of(client: &str) -> String {
     let mut level = String::new();
     if client.len() > ID_BYTES_MAX {
         level.push_str("%sha256-");

@@ -1,14 +1,18 @@
 //! `$SYS`: node and cluster statistics under Mosquitto's topic names, sent at QoS 0 to local clients only. A new subscriber gets
 //! all values at once, like retained messages, and then the changes. Nothing is replicated or forwarded, and nothing is collected
-//! without a subscriber. Shared subscriptions receive none of these values. The events of clients differ: see `client_events`.
+//! without a subscriber. Shared subscriptions receive none of these values. `client_events` and `presence` differ.
 
 mod census;
 mod client_events;
+mod early_connections;
 mod load;
+mod presence;
 mod snapshot;
 
 pub use census::Census;
 pub use client_events::publish_client_events;
+pub use early_connections::{EarlyConnections, begin_presence};
+pub use presence::publish_presence;
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -63,6 +63,7 @@ impl ClientDuties {
                 let stop = leader.replica.stop.clone();
                 for duty in [
                     leader.clone().run_sessions().boxed(),
+                    leader.clone().run_presence().boxed(),
                     leader.run_shares().boxed(),
                 ] {
                     let duty = stop.clone().run_until_cancelled_owned(duty);

@@ -5,6 +5,7 @@ pub mod duties;
 mod lane_leader;
 pub mod member_ends;
 pub mod outbox;
+mod presence_leader;
 pub mod queries;
 pub mod quotas;
 pub mod remote_read_server;

@@ -86,7 +86,7 @@ impl GroupLeader {
         leads && self.node.lease.held() && !self.replica.machine.read().is_loading()
     }
 
-    fn is_elected(&self, status: &GroupStatus) -> bool {
+    pub(super) fn is_elected(&self, status: &GroupStatus) -> bool {
         status.leader == Some(self.node.id)
     }
 

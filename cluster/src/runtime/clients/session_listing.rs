@@ -30,6 +30,9 @@ pub struct LedSessions {
     pub bytes: u64,
     /// Entries that the slowest replica lacks.
     pub lag: u64,
+    /// The age of the oldest presence event that is not published everywhere.
+    pub presence_lag_ms: u64,
+    pub presence_dropped: u64,
 }
 
 /// The quota usage of all clients in the local replicas.
@@ -51,7 +54,9 @@ pub fn led(node: &Node) -> Vec<LedSessions> {
         .filter(|one| is_led(one) && node.lease.held());
     led.map(|replica| {
         let lags = replica.group.lagging(0).into_iter().map(|(_, lag)| lag);
+        let now_ms = replica.machine.time().now_ms();
         let state = replica.machine.read();
+        let oldest = state.presence().oldest();
         LedSessions {
             group: replica.machine.group(),
             copies: *state.sessions().counts(),
@@ -60,15 +65,21 @@ pub fn led(node: &Node) -> Vec<LedSessions> {
             sessions: state.sessions().len(),
             bytes: state.bytes(),
             lag: lags.max().unwrap_or(0),
+            presence_lag_ms: oldest.map_or(0, |event| now_ms.saturating_sub(event.time_ms)),
+            presence_dropped: state.presence().dropped(),
         }
     })
     .collect()
 }
 
-/// Lists a page of the clients in the local replicas. May be slow if few clients belong to the requested user.
+/// Lists a page of the clients in the local replicas. May be slow if few clients match.
 pub fn summary_page(node: &Node, page: &SummaryPage) -> ClientsResponse {
+    let machines = node.machines();
+    let indexes = machines
+        .iter()
+        .map(|machine| (machine.group().0, machine.read().index()));
+    let group_indexes = indexes.collect();
     if let Some(id) = &page.client {
-        let machines = node.machines();
         let mut found = machines.iter().filter_map(|machine| {
             let state = machine.read();
             let client = state.client(id).filter(|client| !client.is_trace())?;
@@ -76,13 +87,14 @@ pub fn summary_page(node: &Node, page: &SummaryPage) -> ClientsResponse {
         });
         return ClientsResponse {
             summaries: found.next().into_iter().collect(),
+            group_indexes,
             ..ClientsResponse::default()
         };
     }
     let limit = (page.limit as usize).clamp(1, PAGE_MAX);
     let mut all: Vec<ClientSummary> = Vec::new();
     let mut more = false;
-    for machine in node.machines() {
+    for machine in machines {
         let (summaries, has_more) = page_of(&machine, page, limit);
         more |= has_more;
         all.extend(summaries);
@@ -99,6 +111,7 @@ pub fn summary_page(node: &Node, page: &SummaryPage) -> ClientsResponse {
     all.truncate(count);
     ClientsResponse {
         summaries: all,
+        group_indexes,
         more,
         ..ClientsResponse::default()
     }
@@ -108,7 +121,11 @@ pub fn summary_page(node: &Node, page: &SummaryPage) -> ClientsResponse {
 fn page_of(machine: &GroupMachine, page: &SummaryPage, limit: usize) -> (Vec<ClientSummary>, bool) {
     // An empty name selects the clients without a user.
     let user = page.user.as_deref().filter(|name| !name.is_empty());
-    let is_wanted = |client: &Client| page.user.is_none() || client.user.as_deref() == user;
+    let is_wanted = |client: &Client| {
+        let is_connected = client.offline_since_ms.is_none();
+        (page.user.is_none() || client.user.as_deref() == user)
+            && page.connected.is_none_or(|wanted| wanted == is_connected)
+    };
     let (mut found, mut after) = (Vec::new(), page.after.to_vec());
     let mut bytes = 0;
     loop {
@@ -151,6 +168,8 @@ fn summary(
         user: client.user.as_deref().map(Into::into),
         home: client.home.map_or(0, |home| home.node.0),
         expiry_s: client.expiry_s,
+        epoch: client.epoch,
+        opened_ms: time.date_ms(client.opened_ms),
         offline_since_ms: client.offline_since_ms.map(|ms| time.date_ms(ms)),
         will_bytes: client.will.as_ref().map_or(0, |will| {
             (will.topic.len() + will.properties.len() + will.payload.len()) as u64

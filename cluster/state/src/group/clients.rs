@@ -38,6 +38,10 @@ pub struct Client {
     pub session: Option<SessionNo>,
     /// The node of the latest connection.
     pub opened_by: NodeId,
+    /// The state time at which the latest connection began, or 0 if that is unknown.
+    pub opened_ms: u64,
+    /// The name of its node, while the end of the connection needs a presence event.
+    pub presence_node: Option<Box<str>>,
     /// The state time until which the client's publishes may still be in flight.
     pub unsettled_until_ms: u64,
     /// Set once a client of MQTT-SN has used `session`. It ends with the session.

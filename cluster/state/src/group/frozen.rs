@@ -9,6 +9,7 @@ use flotte_proto::{AssemblyRecord, ClientRecord, DigestPart, GroupRecord, group_
 
 use super::clients::ClientMap;
 use super::outbox::OutboxMap;
+use super::presence::PresenceEvents;
 use super::records::{assembly_records, client_record, outbox_records, retained_records, whole};
 use super::sessions::{FrozenSession, PayloadDir, Slots, Written};
 use super::state::GroupState;
@@ -23,6 +24,7 @@ pub(super) struct Frozen {
     fences: FrozenFences,
     clients: ClientMap,
     outbox: OutboxMap,
+    presence: PresenceEvents,
     assemblies: Vec<(AssemblyRecord, Held)>,
     retained: NameTree<Retained>,
     sessions: Slots,
@@ -38,6 +40,7 @@ impl Frozen {
             fences: state.fences.freeze(),
             clients: state.clients.freeze(),
             outbox: state.outbox.freeze(),
+            presence: state.presence.clone(),
             assemblies: state.assemblies.records().collect(),
             retained: state.retained().tree().clone(),
             sessions: state.sessions.freeze(),
@@ -59,6 +62,9 @@ impl Frozen {
         }
         for (key, entry) in self.outbox.iter() {
             outbox_records(*key, entry).try_for_each(&mut put)?;
+        }
+        for event in self.presence.starting_at(0) {
+            put(whole(group_record::Record::PresenceEvent(event.clone())))?;
         }
         for (record, held) in self.assemblies {
             assembly_records(record, held).try_for_each(&mut put)?;
@@ -111,6 +117,9 @@ impl Frozen {
         let outbox = self.outbox.iter();
         for record in outbox.flat_map(|(key, entry)| outbox_records(*key, entry)) {
             digest.add("outbox", &record);
+        }
+        for event in self.presence.starting_at(0) {
+            digest.add("presence events", event);
         }
         for record in self.retained.iter().flat_map(retained_records) {
             digest.add("retained messages", &record);

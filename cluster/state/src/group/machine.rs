@@ -55,6 +55,7 @@ pub struct GroupMachine {
     work: Notify,
     /// Wakes the leader's runtime when there is work for shared subscriptions.
     sharing: Notify,
+    presence: Notify,
     voids: VoidLog,
     comparisons: Arc<Comparisons>,
     /// `None` if payloads stay in memory.
@@ -117,6 +118,7 @@ impl GroupMachine {
             ended_backlogs: Mutex::default(),
             work: Notify::new(),
             sharing: Notify::new(),
+            presence: Notify::new(),
             voids: VoidLog::default(),
             comparisons: Arc::default(),
         }
@@ -214,6 +216,11 @@ impl GroupMachine {
         self.sharing.notified().await;
     }
 
+    /// Waits until there may be new presence events. Supports only one waiter.
+    pub async fn presence_added(&self) {
+        self.presence.notified().await;
+    }
+
     /// Resolves when there may be work for the leader's runtime.
     pub async fn work(&self) {
         self.work.notified().await;
@@ -266,6 +273,9 @@ impl Machine for GroupMachine {
             drop(ended);
             self.sharing.notify_one();
         }
+        if effects.has_presence {
+            self.presence.notify_one();
+        }
         if busy {
             self.work.notify_one();
         }
@@ -293,6 +303,7 @@ impl Machine for GroupMachine {
         self.watchers.note_all();
         self.remote_polls.note_all();
         self.work.notify_one();
+        self.presence.notify_one();
         // Drop the old state outside the lock, because it may be large.
         drop(former);
         Ok(())

@@ -8,6 +8,7 @@ mod machine;
 mod ordered_topics;
 mod outbox;
 mod pending_kicks;
+mod presence;
 mod queue_rules;
 mod queue_watchers;
 mod records;
@@ -30,6 +31,7 @@ pub use machine::{Applied, GroupMachine};
 pub use ordered_topics::OrderedTopics;
 pub use outbox::{Outbox, OutboxEntry, UNHEARD_MS};
 pub use pending_kicks::{Ended, PendingKicks};
+pub use presence::PresenceEvents;
 pub use queue_rules::{QueueOwner, QueueRules};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::{

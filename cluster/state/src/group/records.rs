@@ -108,6 +108,7 @@ impl GroupState {
                 since_ms,
             })
         }));
+        records.extend(self.presence.head_record().map(R::PresenceHead));
         records.extend(self.keys.records().map(R::Keys));
         records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
@@ -135,6 +136,8 @@ impl GroupState {
             R::Proposer(record) => self.ledger.restore(record),
             R::Client(c) => self.restore_client(c),
             R::Outbox(record) => self.restore_outbox(record, apart)?,
+            R::PresenceHead(head) => self.presence.head = head,
+            R::PresenceEvent(event) => self.presence.restore(event),
             R::PendingKick(kick) => {
                 let home = kick.home.ok_or("pending kick record without home")?;
                 let ended = Ended {
@@ -210,6 +213,8 @@ impl GroupState {
             user: c.user.map(Into::into),
             session: None,
             opened_by: NodeId(c.opened_by),
+            opened_ms: c.opened_ms,
+            presence_node: c.presence_node.map(Into::into),
             unsettled_until_ms: c.unsettled_until_ms,
             sn: c.sn.map(|record| Arc::new(record.into())),
         };
@@ -230,6 +235,8 @@ pub(super) fn client_record(id: &[u8], c: &Client) -> ClientRecord {
         will_after_s: c.will_after_s,
         user: c.user.as_deref().map(Into::into),
         opened_by: c.opened_by.0,
+        opened_ms: c.opened_ms,
+        presence_node: c.presence_node.as_deref().map(Into::into),
         unsettled_until_ms: c.unsettled_until_ms,
         sn: c.sn.as_deref().map(SnState::record),
     }

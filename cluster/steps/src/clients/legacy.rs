@@ -8,6 +8,8 @@ pub(super) fn fit_open(open: &mut Open, level: FeatureLevel) {
     open.outbox_first = level >= FeatureLevel::RETURNED_WILLS;
     open.returning_only &= level >= FeatureLevel::FULL_GROUPS;
     open.sn.take_if(|_| level < FeatureLevel::SN_SESSIONS);
+    open.presence_node
+        .take_if(|_| level < FeatureLevel::PRESENCE);
     if level < FeatureLevel::OWNED_CLIENTS {
         (open.user, open.owned, open.limits) = (None, false, None);
         open.will.iter_mut().for_each(|will| will.author = None);

@@ -6,6 +6,7 @@ mod end_notices;
 mod expiry;
 pub mod lanes;
 mod outbox;
+pub mod presence;
 mod routes;
 pub mod shares;
 #[cfg(test)]

@@ -96,6 +96,33 @@ fn a_restore_adds_users_and_its_repeat_enables_nobody() {
 }
 
 #[test]
+fn a_subscriber_without_a_stored_user_keeps_its_queue_when_users_are_turned_on() {
+    block_on(async {
+        let mut node = Launch::new("one")
+            .env("FLOTTE_AUTH__ALLOW_ANONYMOUS", true)
+            .start();
+        let hello = || crate::common::durable(Version::V5, "reader");
+        let mut reader = Client::connect(node.mqtt(), Version::V5, hello()).await;
+        reader.subscribe("t", 1).await;
+        reader.leave().await;
+        let mut writer = Client::connect(node.mqtt(), Version::V5, connect("writer")).await;
+        writer.publish(publish("t").qos1(1).payload("kept")).await;
+
+        node.kill9();
+        node.set_env("FLOTTE_AUTH__CLUSTER", "{}");
+        node.restart();
+        wait_node_ready(&node);
+        assert_eq!(code(&node, hello()).await, NOT_AUTHORIZED);
+        node.wait_logged("no rule covers the client");
+        Device::unlimited(&node)
+            .join(&node, hello())
+            .await
+            .take("kept")
+            .await;
+    });
+}
+
+#[test]
 #[ignore = "builds 0.4.0: tests/run --long runs it"]
 fn users_wait_for_the_last_node_of_an_upgrade() {
     let Some(old) = Release::V0_4_0.binary_or_skip() else {

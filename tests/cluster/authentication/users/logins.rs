@@ -117,6 +117,22 @@ fn the_user_of_a_token_gets_rules_and_can_be_disabled() {
 }
 
 #[test]
+fn the_doctor_counts_users_with_another_password_in_the_file() {
+    let hash = format!("$7$101${}${}==", "A".repeat(16), "A".repeat(86));
+    let node = start(&format!(
+        "[auth]\npassword-file.file = {:?}\n[auth.cluster]\n",
+        file(&format!("same:{hash}\nother:{hash}\nnone:{hash}\n"))
+    ));
+    let items = json!([{ "name": "same", "password_hash": hash }, { "name": "other", "generate_secret": true }, { "name": "none" }]);
+    set(&node, "user-batches", json!({ "items": items }));
+    assert!(
+        get(&node, "doctor")
+            .to_string()
+            .contains("another in the password file: 1")
+    );
+}
+
+#[test]
 fn each_refusal_costs_a_hash_in_each_store_and_no_secret_is_shown() {
     let node = start(&format!(
         "[auth]\npassword-file.file = {:?}\n[auth.cluster]\n",

@@ -37,9 +37,13 @@ pub(crate) async fn sessions(
         limit: u32::try_from(limit).unwrap_or(u32::MAX),
         user: query.user,
         client: None,
+        connected: query.connected,
     };
     let mut page = page_of(&context.shared, page, limit).await;
     page.items.retain(|one| one.client_id.starts_with(&prefix));
+    // Older nodes do not know this filter.
+    page.items
+        .retain(|one| query.connected.is_none_or(|wanted| one.connected == wanted));
     page.next.take_if(|last| !last.starts_with(&prefix));
     Json(page)
 }
@@ -123,17 +127,15 @@ async fn page_of(shared: &Shared, page: SummaryPage, limit: usize) -> Page<Sessi
     );
     let names = Names::new(shared);
     let responses = answers.given.into_iter().map(|(_, response)| response);
-    let (stored, more) = merge(responses, limit);
-    let mut stored: Vec<ClientSummary> = stored.collect();
+    let (mut stored, next) = merge(responses.collect(), limit);
     ask_owners(shared, &mut stored).await;
     let items: Vec<_> = stored
         .into_iter()
         .map(|one| shown(one, &names, &estimates))
         .collect();
-    let next = items.last().map(|last| last.client_id.clone());
     Page {
         items,
-        next: next.filter(|_| more),
+        next: next.map(|id| String::from_utf8_lossy(&id).into_owned()),
         missing: answers.missing,
     }
 }
@@ -159,35 +161,37 @@ async fn ask_owners(shared: &Shared, stored: &mut [ClientSummary]) {
     }
 }
 
-/// Merges the nodes' pages and removes duplicates: every replica of a group reports all clients of that group.
-fn merge(
-    responses: impl Iterator<Item = ClientsResponse>,
-    limit: usize,
-) -> (impl Iterator<Item = ClientSummary>, bool) {
-    let mut all: BTreeMap<Bytes, ClientSummary> = BTreeMap::new();
-    let mut more = false;
+/// Merges the nodes' pages, and returns the cursor of the next one. Of the replicas of a group, only the newest counts.
+fn merge(responses: Vec<ClientsResponse>, limit: usize) -> (Vec<ClientSummary>, Option<Bytes>) {
+    let mut newest: BTreeMap<u32, u64> = BTreeMap::new();
+    for (group, index) in responses.iter().flat_map(|one| &one.group_indexes) {
+        let known = newest.entry(*group).or_default();
+        *known = (*known).max(*index);
+    }
     // Stop where the earliest truncated page ends: that node's later items are not known yet.
-    let mut horizon: Option<Bytes> = None;
+    let truncated = responses.iter().filter(|one| one.more);
+    let mut next = truncated
+        .filter_map(|one| Some(one.summaries.last()?.client.clone()))
+        .min();
+    let mut all: BTreeMap<Bytes, ClientSummary> = BTreeMap::new();
     for response in responses {
-        if response.more
-            && let Some(last) = response.summaries.last()
-        {
-            more = true;
-            let end = horizon.get_or_insert_with(|| last.client.clone());
-            *end = last.client.clone().min(end.clone());
+        for one in response.summaries {
+            let index = response.group_indexes.get(&one.group);
+            // An older version names no index, so it only fills gaps.
+            let is_newest = if index.is_some() {
+                index == newest.get(&one.group)
+            } else {
+                !all.contains_key(&one.client)
+            };
+            if is_newest && next.as_ref().is_none_or(|end| one.client <= *end) {
+                all.insert(one.client.clone(), one);
+            }
         }
-        all.extend(
-            response
-                .summaries
-                .into_iter()
-                .map(|one| (one.client.clone(), one)),
-        );
     }
-    if let Some(end) = horizon {
-        all.retain(|client, _| *client <= end);
+    if all.len() > limit {
+        next = all.keys().nth(limit - 1).cloned();
     }
-    more |= all.len() > limit;
-    (all.into_values().take(limit), more)
+    (all.into_values().take(limit).collect(), next)
 }
 
 /// The names of the nodes, and the nodes that hold each group's replicas.
@@ -242,6 +246,9 @@ fn shown(stored: ClientSummary, names: &Names, estimates: &Estimates) -> Session
         user: stored.user,
         node: names.of(stored.home),
         connected: stored.offline_since_ms.is_none(),
+        epoch: (stored.epoch > 0).then_some(stored.epoch),
+        connected_since: (stored.offline_since_ms.is_none() && stored.opened_ms > 0)
+            .then(|| rfc3339(stored.opened_ms)),
         away_since: stored.offline_since_ms.map(rfc3339),
         expiry_s,
         expires_in_s: expiry_s
@@ -270,14 +277,18 @@ mod tests {
     #[test]
     fn merging_replica_pages_lists_each_client_once() {
         let merged = |responses: [ClientsResponse; 2], limit| {
-            let (stored, more) = merge(responses.into_iter(), limit);
-            let ids: Vec<u8> = stored.flat_map(|one| one.client.to_vec()).collect();
-            (String::from_utf8_lossy(&ids).into_owned(), more)
+            let (stored, next) = merge(responses.into(), limit);
+            let ids: Vec<u8> = stored.iter().flat_map(|one| one.client.to_vec()).collect();
+            (String::from_utf8_lossy(&ids).into_owned(), next.is_some())
         };
         let all = || [response(&["a", "b"], false), response(&["b", "c"], false)];
         assert_eq!(merged(all(), 9), ("abc".to_owned(), false));
         assert_eq!(merged(all(), 2), ("ab".to_owned(), true));
         let cut = [response(&["a", "b"], true), response(&["a", "x"], false)];
         assert_eq!(merged(cut, 9), ("ab".to_owned(), true));
+        let mut lagging = all();
+        lagging[0].group_indexes.insert(0, 8);
+        lagging[1].group_indexes.insert(0, 7);
+        assert_eq!(merged(lagging, 9), ("ab".to_owned(), false));
     }
 }

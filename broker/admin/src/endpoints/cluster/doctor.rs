@@ -22,6 +22,7 @@ use super::{nodes, troubles};
 use crate::checks::access::{self, Access};
 use crate::checks::judgement::Judgement;
 use crate::checks::members::{self, ClockOffset};
+use crate::checks::presence;
 use crate::checks::survival::Losses;
 use crate::checks::{absences, certificates, machine, network, replicas};
 use crate::context::Context;
@@ -60,6 +61,11 @@ pub(crate) async fn doctor(
     let accesses = examined.given.iter();
     let accesses = accesses.filter_map(|(node, found)| Some((&**node, found.access?)));
     all.extend(access::compare(&Vec::from_iter(accesses)));
+    let settings = examined
+        .given
+        .iter()
+        .map(|(node, found)| (&**node, found.has_presence));
+    all.extend(presence::compare(&Vec::from_iter(settings)));
     all.extend(members::voters(&status.nodes).map(|found| found.at(&status.node_name)));
     all.extend(suggestion.map(|found| found.at(&status.node_name)));
     let survival = Losses::of(&status).map(|losses| losses.judgements());
@@ -111,6 +117,8 @@ pub(crate) struct Examination {
     /// `None` from an older version.
     #[serde(default)]
     access: Option<Access>,
+    #[serde(default)]
+    has_presence: bool,
 }
 
 impl queries::Query for Examine {
@@ -168,6 +176,7 @@ impl queries::Query for Examine {
             Some(commit) => format!("{version} ({commit})"),
             None => version.to_owned(),
         };
+        let has_presence = shared.config.sys.presence;
         let shared = Arc::clone(shared);
         let access = erased::spawn_blocking(move || Access::of(&shared))
             .await
@@ -176,6 +185,7 @@ impl queries::Query for Examine {
             build,
             judgements,
             access,
+            has_presence,
         }
     }
 }

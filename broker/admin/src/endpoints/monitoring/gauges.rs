@@ -174,6 +174,8 @@ fn sessions(shared: &Shared) {
     let full_shares =
         std::collections::BTreeSet::from_iter(full_shares.map(|(_, queue, _)| queue.share));
     gauge!("flotte_queues_nearly_full").set(census.nearly_full as f64 + full_shares.len() as f64);
+    let lag_ms = led.iter().map(|group| group.presence_lag_ms).max();
+    gauge!("flotte_presence_lag_seconds").set(lag_ms.unwrap_or(0) as f64 / 1e3);
     let coming = led.iter().map(|group| group.coming);
     let (messages, bytes) = coming.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
     gauge!("flotte_kept_coming_messages").set(messages as f64);

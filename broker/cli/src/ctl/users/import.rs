@@ -229,8 +229,10 @@ fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Ex
         pretty(&json!(sum))
     } else {
         format!(
-            "{all} users: {} created, {} changed\n",
-            sum.created, sum.changed
+            "{all} user{}: {} created, {} changed\n",
+            if all == 1 { "" } else { "s" },
+            sum.created,
+            sum.changed
         )
     })?;
     Ok(Exit::Done)

@@ -189,6 +189,7 @@ impl Connection {
             unsettled: !is_settled,
             ended_index: 0,
             ended_ms: 0,
+            reason: self.presence_reason(end),
         };
         let may_fire = !discard_will && will_after_s.is_none();
         // A group stores no QoS 2 publish for a session that has ended.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use flotte_cluster::handle::QueueOwner;
-use flotte_cluster::handle::{Opened, Refused};
+use flotte_cluster::handle::{DurableSession, Opened, Refused};
 use flotte_cluster::wire::{Open, QueueLimits, StorageLimit};
 use flotte_mqtt::reason::ReasonCode;
 use metrics::counter;
@@ -54,8 +54,8 @@ impl Arrival {
         pending: &mut PendingConnect,
     ) -> Option<Opened> {
         let shared = &self.worker.shared;
-        let presence = Rc::new(Cell::new(ClientState::Here));
-        let mut opening = self.propose(admitted, &presence);
+        let state = Rc::new(Cell::new(ClientState::Here));
+        let mut opening = self.propose(admitted, &state);
         // A drain may have started during authentication. From here on, a drain waits for this Open.
         if let Some(elsewhere) = shared.departures.reason() {
             shared.registry.open_failed(&admitted.client);
@@ -63,12 +63,12 @@ impl Arrival {
             return None;
         }
         let answer = self
-            .answer(admitted, &mut opening, &presence, rest, pending)
+            .answer(admitted, &mut opening, &state, rest, pending)
             .await;
         if let Some(Ok(opened)) = answer {
             return Some(opened);
         }
-        let known = presence.replace(ClientState::Gone);
+        let known = state.replace(ClientState::Gone);
         if answer.is_none() {
             shared.undo_open(admitted.client.as_bytes().clone(), opening);
         }
@@ -86,6 +86,27 @@ impl Arrival {
             }
         }
         None
+    }
+
+    /// Refuses a returning subscriber that has lost all its rights only because `auth.cluster` was turned on before its user was
+    /// stored. Its queue would be dropped as denied.
+    pub(super) fn refuses_uncovered(&self, admitted: &Admitted, opened: &Opened) -> bool {
+        let (shared, subject) = (&self.worker.shared, &admitted.subject);
+        let acl = &shared.config.acl;
+        let is_uncovered = shared.auth.has_cluster_users()
+            && (acl.file.is_none() && acl.default.is_none())
+            && (subject.account.is_none() && subject.own_rules.is_none())
+            && opened
+                .durable
+                .as_ref()
+                .is_some_and(DurableSession::has_subscriptions);
+        if is_uncovered {
+            shared.registry.open_failed(&admitted.client);
+            shared.close_unopened(admitted.client.as_bytes().clone(), opened);
+            let why = "no rule covers the client, so its session would lose its messages: store its user, or set `acl.default`";
+            self.refuse_because(admitted.connect.version, ReasonCode::NotAuthorized, why);
+        }
+        is_uncovered
     }
 
     fn refuse_open(&self, admitted: &Admitted, refused: Refused) {
@@ -109,7 +130,7 @@ impl Arrival {
     }
 
     /// Builds the Open. It is retried until the client leaves or sends a newer CONNECT to this node.
-    fn propose(&self, admitted: &Admitted, presence: &Rc<Cell<ClientState>>) -> Opening {
+    fn propose(&self, admitted: &Admitted, state: &Rc<Cell<ClientState>>) -> Opening {
         let shared = &self.worker.shared;
         let number = shared.registry.opening(&admitted.client);
         let listener = &self.listener.config;
@@ -124,24 +145,28 @@ impl Arrival {
             sn: listener
                 .is_sn()
                 .then(|| gateway::kept_will(&self.worker.shared, admitted, listener)),
+            presence_node: self.wants_presence().then(|| shared.cluster().node_name()),
             ..Open::default()
         };
-        let (shared, presence) = (shared.clone(), Rc::clone(presence));
+        let (shared, state) = (shared.clone(), Rc::clone(state));
         let (client, arrived) = (admitted.client.clone(), admitted.arrived);
         Box::pin(async move {
             let survey = shared.cluster().survey(&open, arrived).await;
             // The Opens of one node must enter the log in the order of their CONNECTs.
             let is_passed = survey.has_waited && !shared.registry.is_latest(&client, number);
-            if presence.get() == ClientState::Gone || is_passed {
+            if state.get() == ClientState::Gone || is_passed {
                 return Err(Refused::Overtaken);
             }
-            let is_wanted = || {
-                presence.get() == ClientState::Here && shared.registry.is_latest(&client, number)
-            };
+            let is_wanted =
+                || state.get() == ClientState::Here && shared.registry.is_latest(&client, number);
             let has_will = open.will.is_some();
             let trial = || !has_will && is_wanted() && gets_trial(&shared, &client);
             shared.cluster().open(open, survey, &is_wanted, trial).await
         })
+    }
+
+    pub(super) fn wants_presence(&self) -> bool {
+        self.worker.shared.config.sys.presence && self.bridging.is_none()
     }
 
     /// The limits of the client's durable queue during this connection.
@@ -172,7 +197,7 @@ impl Arrival {
         &self,
         admitted: &Admitted,
         opening: &mut Opening,
-        presence: &Cell<ClientState>,
+        state: &Cell<ClientState>,
         rest: &mut BytesMut,
         pending: &mut PendingConnect,
     ) -> Option<Result<Opened, Refused>> {
@@ -189,7 +214,7 @@ impl Arrival {
                 },
                 read = read_some(&self.socket, &self.worker), if reads => match read {
                     Ok(0) => {
-                        presence.set(ClientState::Ended);
+                        state.set(ClientState::Ended);
                         reads = false;
                         let soon = Instant::now() + Duration::from_millis(ENDED_MS);
                         let sooner = limit.deadline().min(soon);
@@ -197,13 +222,13 @@ impl Arrival {
                     }
                     Ok(bytes) => {
                         if !self.buffer_read(bytes, rest, pending) {
-                            presence.set(ClientState::TooMuch);
+                            state.set(ClientState::TooMuch);
                             return None;
                         }
                         reads = rest.len() < REST_BYTES_MAX;
                     }
                     Err(_) => {
-                        presence.set(ClientState::Gone);
+                        state.set(ClientState::Gone);
                         return None;
                     }
                 },

@@ -155,8 +155,17 @@ impl Arrival {
         Span::current().record("client", admitted.client.as_str());
         let opened = Box::pin(self.commit(&admitted, &mut buffer, &mut pending)).await?;
         self.worker.pace.step().await;
+        if self.refuses_uncovered(&admitted, &opened) {
+            return None;
+        }
         admitted.is_on_trial |= opened.is_on_trial;
-        Box::pin(self.open(admitted, opened, decoder, buffer)).await
+        let is_early = self.wants_presence() && !opened.has_presence;
+        let connection = Box::pin(self.open(admitted, opened, decoder, buffer)).await?;
+        if is_early {
+            let early = &connection.worker.shared.early_connections;
+            early.insert(connection.session.client.clone(), connection.epoch);
+        }
+        Some(connection)
     }
 
     /// Reads the CONNECT. Returns `None` if the socket must be closed without a further reply.

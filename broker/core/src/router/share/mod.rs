@@ -382,12 +382,14 @@ impl Router {
         let Some(key) = &message.dedup_key else {
             return self.give_one(message, filter, criteria, guard);
         };
-        if !self.shared_keys.lock().insert(key, filter) {
+        // Hold the lock during delivery: a thread that finds the key goes on with later messages.
+        let mut keys = self.shared_keys.lock();
+        if !keys.insert(key, filter) {
             return true;
         }
         let given = self.give_one(message, filter, criteria, guard);
         if !given {
-            self.shared_keys.lock().remove(key, filter);
+            keys.remove(key, filter);
         }
         given
     }
@@ -454,6 +456,10 @@ impl ForwardWaiter for Attempt {
             }
             // The message may have been sent to a member on that node [MQTT-4.8.2-5].
             Forwarded::Unknown if pick.message.qos == QoS::ExactlyOnce => pick.give_up(),
+            Forwarded::Lost if pick.message.dedup_key.is_some() => {
+                pick.router
+                    .advance(&pick.without_key(), tried, Round::First);
+            }
             Forwarded::Unknown | Forwarded::Lost => {
                 pick.router.advance(pick, tried, Round::First);
             }

@@ -80,6 +80,12 @@ impl Pick {
         Self::of(router, message, share, guard, Some(holder))
     }
 
+    /// Begins again with a message whose member has failed. Its key may be below the floor by now, and would count as a duplicate.
+    pub(super) fn without_key(&self) -> Arc<Self> {
+        let message = Outgoing::from(self.message.content.clone());
+        Self::new(&self.router, message, &self.share, None)
+    }
+
     fn of(
         router: &Arc<Router>,
         message: Outgoing,

@@ -9,6 +9,7 @@ impl GroupState {
     pub fn check_invariants(&self) {
         for (id, client) in self.clients.iter() {
             assert!(client.epoch <= self.last_epoch);
+            assert!(client.presence_node.is_none() || client.is_connected());
             assert!(client.home.is_some() || !client.is_connected(), "{id:?}");
             assert!(
                 client.home.is_some()

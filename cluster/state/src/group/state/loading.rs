@@ -121,6 +121,8 @@ impl GroupState {
                 session: None,
                 opened_by: NodeId::default(),
                 unsettled_until_ms: 0,
+                opened_ms: 0,
+                presence_node: None,
                 sn: (!session.topic_ids.is_empty()).then(|| {
                     let (will, topic_ids) = (None, session.topic_ids.clone());
                     Arc::new(SnState { will, topic_ids })

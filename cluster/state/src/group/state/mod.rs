@@ -11,10 +11,12 @@
 
 mod assembling;
 mod capturing;
+mod closing;
 mod devices;
 mod loading;
 mod opening;
 mod orphans;
+mod presence;
 mod sessions;
 mod shares;
 mod sn;
@@ -28,10 +30,7 @@ pub use devices::{device_version, device_will_yields, index_of_version};
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::session_command::Command;
-use flotte_proto::{
-    Batch, BatchReply, Close, EntryReply, Offline, OutboxMessage, Owner, Purge, PurgeReply,
-    Replies, batch_reply,
-};
+use flotte_proto::{Batch, BatchReply, EntryReply, Owner, PurgeReply, Replies, batch_reply};
 pub use orphans::OrphanSearch;
 use prost::Message;
 use timers::{end_due, next_due};
@@ -40,15 +39,16 @@ use super::clients::{Client, Clients};
 use super::commands::read_command;
 use super::ended_shares::EndedShares;
 use super::ordered_topics::OrderedTopics;
-use super::outbox::{Held, Outbox};
+use super::outbox::Outbox;
 use super::pending_kicks::{Ended, PendingKicks};
+use super::presence::PresenceEvents;
 use super::queue_rules::QueueRules;
 use super::sessions::{PayloadDir, SessionNo, Sessions, Unwanted};
 use super::users::Users;
 use crate::assemblies::Assemblies;
 use crate::backup::gate::Gate;
 use crate::entries;
-use crate::fences::{FENCED_MS, Fences};
+use crate::fences::Fences;
 use crate::ledger::{Admission, BatchStream, Ledger, reply_at};
 use crate::meta::{MixedTopics, RetainedSet, UnknownEntry};
 use crate::outbox_keys::OutboxKeys;
@@ -64,6 +64,8 @@ pub const NEVER_S: u32 = u32::MAX;
 pub struct Effects {
     /// The outbox has new messages.
     pub fired: bool,
+    /// There are new presence events.
+    pub has_presence: bool,
     /// Ended sessions whose homes must be notified.
     pub ended: Vec<Ended>,
     /// Nodes that opened a client, joined a share or began a multi-part message. The leader checks that they are Up.
@@ -94,6 +96,7 @@ pub struct GroupState {
     /// be overdue but must not be handled yet.
     put_off: BTreeSet<(u64, Bytes)>,
     pub(super) outbox: Outbox,
+    pub(super) presence: PresenceEvents,
     pub(super) pending_kicks: PendingKicks,
     pub(super) sessions: Sessions,
     /// Partial messages whose parts are still arriving.
@@ -199,6 +202,8 @@ impl GroupState {
             Command::Offline(o) => self.offline(&o, effects),
             Command::FireWill(f) => self.fire_due_will(&f.client, f.epoch, effects),
             Command::OutboxDone(done) => self.outbox.remove(done.key),
+            Command::BeginPresence(begin) => self.begin_presence(begin, effects),
+            Command::PresenceDone(done) => self.presence.remove_below(done.floor),
             Command::End(end) => self.end_due(&end.client, end.epoch, effects),
             Command::TakeOutbox(take) => {
                 return self.take_outbox(take, budget).encode_to_vec().into();
@@ -220,12 +225,7 @@ impl GroupState {
             Command::DeviceSubscribe(own) => return encoded(&self.subscribe_device(own, effects)),
             Command::DeviceRetain(retain) => return encoded(&self.retain(from.node, retain)),
             Command::Settle(settle) => return self.settle(&settle, effects).encode_to_vec().into(),
-            Command::StorePublish(store_publish) => {
-                return self
-                    .store_publish(from.node, store_publish)
-                    .encode_to_vec()
-                    .into();
-            }
+            Command::StorePublish(store) => return encoded(&self.store_publish(from.node, store)),
             Command::RefusePublish(refuse) => return self.refuse(&refuse).encode_to_vec().into(),
             Command::Release(release) => return self.release(&release).encode_to_vec().into(),
             Command::ApplyQueueRules(rules) => self.apply_queue_rules(&rules.rules),
@@ -249,90 +249,6 @@ impl GroupState {
         Bytes::new()
     }
 
-    fn close(&mut self, from: NodeId, close: Close, effects: &mut Effects) {
-        self.pending_kicks.heard(from, &close.client, close.epoch);
-        let Some(mut client) = self.take_connected(&close.client, close.epoch) else {
-            if close.discard_will {
-                self.drop_put_off(&close.client, close.epoch);
-            }
-            if close.unsettled
-                && self.sessions.level >= FeatureLevel::SCOPED_FENCES
-                && let Some(mut newer) = self.remove(&close.client)
-            {
-                // A takeover at the same node has not recorded this, and the client may move on.
-                newer.unsettled_until_ms = self.time_ms + FENCED_MS;
-                self.keep(close.client.clone(), newer);
-            }
-            // The previous owner's Close arrives after the Open that took over its client.
-            let (client, epoch) = (&close.client, close.epoch);
-            // If the broker disconnected the client, the reconnect cancels the will.
-            let discard = close.discard_will || close.will_after_s.is_some();
-            effects.fired |= self.outbox.heard(client, epoch, discard);
-            return;
-        };
-        if close.discard_will {
-            client.will = None;
-        }
-        if let Some(expiry_s) = close.expiry_s {
-            client.expiry_s = expiry_s;
-        }
-        client.will_after_s = close.will_after_s.filter(|_| client.will.is_some());
-        client.hold_will(close.ended_index, close.ended_ms);
-        if let Some(number) = client.session {
-            self.sessions.disconnect(number, close.sent_end);
-        }
-        if close.unsettled {
-            client.unsettled_until_ms = self.time_ms + FENCED_MS;
-        }
-        self.disconnected(close.client, client, effects);
-    }
-
-    /// Handles an owner that went Down or was superseded. A session held in its memory is lost.
-    fn offline(&mut self, offline: &Offline, effects: &mut Effects) {
-        let (id, epoch) = (&offline.client, offline.epoch);
-        if self.clients.get(id).is_none_or(|c| c.epoch != epoch) {
-            return;
-        }
-        effects.fired |= self
-            .outbox
-            .leave_to_leader(id, self.time_ms, self.sessions.level);
-        let Some(mut client) = self.remove(id) else {
-            return;
-        };
-        client.home = None;
-        if client.is_connected() {
-            self.keep_will_topic_ordered(id, &client);
-            client.hold_will(offline.ended_index, offline.ended_ms);
-            if let Some(number) = client.session {
-                self.sessions.disconnect(number, None);
-                // Some nodes may not know yet that the owner is gone, and may still accept its messages.
-                client.unsettled_until_ms = self.time_ms + FENCED_MS;
-            }
-            self.disconnected(id.clone(), client, effects);
-        } else {
-            self.keep(id.clone(), client);
-        }
-    }
-
-    fn disconnected(&mut self, id: Bytes, mut client: Client, effects: &mut Effects) {
-        client.offline_since_ms = Some(self.time_ms);
-        // If the client's node died, the will keeps its delay even if the session is lost: the client did not end the session.
-        let expiry_s = client.expiry_s;
-        let is_sent_away = client.will_after_s.is_some();
-        let fires =
-            |will: &mut Box<OutboxMessage>| !is_sent_away && (will.delay_s == 0 || expiry_s == 0);
-        if let Some(will) = client.will.take_if(fires) {
-            self.fire(id.clone(), client.epoch, *will, None, effects);
-        }
-        if expiry_s == 0 {
-            self.end_session(&mut client, effects);
-        }
-        if expiry_s == 0 || client.session.is_some() {
-            client.home = None;
-        }
-        self.keep(id, client);
-    }
-
     /// Stores an offline client only if it still has a session, a will, or publishes that may be in flight.
     pub(super) fn keep(&mut self, id: Bytes, client: Client) {
         let is_trace = client.is_trace() && client.unsettled_until_ms > self.time_ms;
@@ -340,32 +256,6 @@ impl GroupState {
             self.arm(&id, &client);
             self.clients.insert(&id, client);
         }
-    }
-
-    /// Removes a client, ends its session and fires its will. Returns `true` if a matching client existed.
-    fn purge(&mut self, purge: &Purge, effects: &mut Effects) -> bool {
-        let id = &purge.client;
-        let is_meant = |client: &Client| {
-            (!purge.away || !client.is_connected())
-                && (purge.epoch == 0 || purge.epoch == client.epoch)
-        };
-        if !self.clients.get(id).is_some_and(is_meant) {
-            return false;
-        }
-        let Some(mut client) = self.remove(id) else {
-            return false;
-        };
-        // Hold the will, because the owner may be about to report a DISCONNECT.
-        let owner = client.owner();
-        let held = owner.map(|_| Held::unheard(client.epoch, self.time_ms));
-        if let Some(home) = client.home {
-            self.leave_behind(home, id, client.epoch, effects);
-        }
-        self.end_session(&mut client, effects);
-        if let Some(will) = client.will.take() {
-            self.fire(id.clone(), client.epoch, *will, held, effects);
-        }
-        true
     }
 
     /// Records that a home still holds an ended session. The leader notifies the home until it confirms.
@@ -445,9 +335,9 @@ impl GroupState {
         &self.sessions
     }
 
-    /// Approximate size of the clients, sessions and retained messages in a snapshot.
+    /// Approximate size of the clients, sessions, retained messages and events in a snapshot.
     pub fn bytes(&self) -> u64 {
-        self.clients.bytes() + self.sessions.bytes() + self.retained.bytes()
+        self.clients.bytes() + self.sessions.bytes() + self.retained.bytes() + self.presence.bytes()
     }
 
     /// Number of clients that are known.

@@ -1,6 +1,7 @@
 //! Applies the Open of a CONNECT: sets the client's new owner, and handles the previous connection, session and will.
 
 use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Limits, Open, OpenReply, StorageLimit};
 
 use super::{Effects, GroupState, end_due, owner};
@@ -21,19 +22,7 @@ impl GroupState {
             return refusal;
         }
         let is_foreign = self.is_foreign(&open);
-        let mut client = Client {
-            epoch: self.last_epoch + 1,
-            home: Some(from),
-            expiry_s: open.expiry_s,
-            will: open.will.take().map(Box::new),
-            offline_since_ms: None,
-            will_after_s: None,
-            user: open.user.take().map(Into::into),
-            session: None,
-            opened_by: from.node,
-            unsettled_until_ms: 0,
-            sn: None,
-        };
+        let mut client = self.new_client(from, &mut open);
         self.resume_sn(&open, is_foreign, &mut client);
         let full = self.reached(open.limits, &open.client, &client);
         if full != StorageLimit::None {
@@ -53,6 +42,8 @@ impl GroupState {
             ..OpenReply::default()
         };
         if let Some(mut old) = self.remove(&open.client) {
+            let reason = self.takeover_reason(from, &old);
+            self.note_disconnected(&open.client, &mut old, reason, effects);
             // A connection of another user is not a reconnect, so it must not cancel a postponed will.
             old.will_after_s.take_if(|_| is_foreign);
             if self.is_over(&old) && old.expiry_s > 0 {
@@ -70,10 +61,33 @@ impl GroupState {
         if let (Some(limits), true, None) = (open.queue, open.expiry_s > 0, client.session) {
             client.session = Some(self.sessions.begin(&open.client, client.epoch, limits));
         }
+        if let Some(node) = open.presence_node {
+            self.note_connected(&open.client, &mut client, node, effects);
+        }
         reply.durable = client.session.is_some();
         self.note_limits(&open.client, &client);
         self.clients.insert(&open.client, client);
         reply
+    }
+
+    /// Takes the will and the user out of `open`.
+    fn new_client(&self, from: NodeRef, open: &mut Open) -> Client {
+        let is_dated = self.sessions.level >= FeatureLevel::PRESENCE;
+        Client {
+            epoch: self.last_epoch + 1,
+            home: Some(from),
+            expiry_s: open.expiry_s,
+            will: open.will.take().map(Box::new),
+            offline_since_ms: None,
+            will_after_s: None,
+            user: open.user.take().map(Into::into),
+            session: None,
+            opened_by: from.node,
+            unsettled_until_ms: 0,
+            sn: None,
+            opened_ms: if is_dated { self.time_ms } else { 0 },
+            presence_node: None,
+        }
     }
 
     /// Returns the reply if the client cannot be opened now, whatever the limits are.

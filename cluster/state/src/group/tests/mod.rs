@@ -3,6 +3,7 @@
 mod durable;
 mod large;
 mod ordered_topics;
+mod presence;
 mod recovery;
 mod returning;
 mod sn;

@@ -163,8 +163,10 @@ impl Oracle {
                 Session::End(c) => (&c.client, Some(c.epoch)),
                 Session::ChangeWill(c) => (&c.client, Some(c.epoch)),
                 Session::StoreTopicId(c) => (&c.client, Some(c.epoch)),
+                Session::BeginPresence(c) => (&c.client, Some(c.epoch)),
                 Session::Purge(purge) => (&purge.client, None),
                 Session::OutboxDone(_)
+                | Session::PresenceDone(_)
                 | Session::TakeOutbox(_)
                 | Session::Notified(_)
                 | Session::HomeGone(_)

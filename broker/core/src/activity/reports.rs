@@ -42,16 +42,16 @@ pub enum Change {
 
 /// The queue of reports.
 #[derive(Debug)]
-pub struct Presence {
+pub struct Reports {
     capacity: Arc<Semaphore>,
     sender: mpsc::Sender<(Report, OwnedSemaphorePermit)>,
     receiver: tokio::sync::Mutex<mpsc::Receiver<(Report, OwnedSemaphorePermit)>>,
 }
 
-impl Default for Presence {
-    fn default() -> Presence {
+impl Default for Reports {
+    fn default() -> Reports {
         let (sender, receiver) = mpsc::channel(BYTES_MAX / REPORT_BYTES);
-        Presence {
+        Reports {
             capacity: Arc::new(Semaphore::new(BYTES_MAX)),
             sender,
             receiver: receiver.into(),
@@ -59,7 +59,7 @@ impl Default for Presence {
     }
 }
 
-impl Presence {
+impl Reports {
     /// Queues a report. Drops and counts it if the queue is full.
     pub fn report(&self, report: Report) {
         let texts = report.client.as_str().len() + report.username.as_deref().map_or(0, str::len);
