@@ -27,7 +27,7 @@ use flotte_core::metrics;
 use flotte_core::notices::Notices;
 use flotte_core::router::Router;
 use flotte_core::state::{Bridges, Listeners, PendingConnects, Shared};
-use flotte_core::sys::{Sys, begin_presence, publish_client_events};
+use flotte_core::sys::{Sys, publish_client_events};
 use flotte_files::{Files, NOBODY};
 use flotte_log as log;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -227,7 +227,7 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     tokio::spawn(Arc::clone(shared).maintain_events());
     tokio::spawn(publish_client_events(Arc::clone(shared)));
-    tokio::spawn(begin_presence(Arc::clone(shared)));
+    tokio::spawn(flotte_core::state::begin_presence(Arc::clone(shared)));
     if let Some(sys) = Sys::new(&shared.config.sys, shared) {
         let values = Arc::clone(&sys);
         shared

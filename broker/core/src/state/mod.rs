@@ -4,6 +4,7 @@ mod activity;
 mod bridges;
 mod connect_budget;
 mod departures;
+mod early_connections;
 mod listeners;
 mod rebalancing;
 mod user_sessions;
@@ -38,7 +39,6 @@ use crate::notices::dollar_topics::DollarWarnings;
 use crate::notices::{Cause, Notices};
 use crate::router::{AckTarget, Completion, Router};
 use crate::session::{Limits, Registry, Session};
-use crate::sys::EarlyConnections;
 
 /// The longest time that a Close waits for the client's publishes to be routed.
 const ROUTING_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -4,14 +4,12 @@
 
 mod census;
 mod client_events;
-mod early_connections;
 mod load;
 mod presence;
 mod snapshot;
 
 pub use census::Census;
 pub use client_events::publish_client_events;
-pub use early_connections::{EarlyConnections, begin_presence};
 pub use presence::publish_presence;
 
 use std::sync::{Arc, Weak};

@@ -10,7 +10,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::state::Shared;
+use super::Shared;
 
 const LEVEL_CHECK: Duration = Duration::from_millis(200);
 const PROPOSALS_MAX: usize = 1_000;
