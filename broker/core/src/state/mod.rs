@@ -15,6 +15,7 @@ pub use bridges::{
 };
 pub use connect_budget::{PendingConnect, PendingConnects};
 pub use departures::{Departure, Departures};
+pub use early_connections::{EarlyConnections, begin_presence};
 pub use listeners::{ListenerInfo, Listeners};
 pub use rebalancing::Rebalancing;
 pub use user_sessions::UserSessions;
