@@ -10,6 +10,7 @@ use flotte_tests::run::until_blocking;
 use flotte_tests::{Broker, Client, Cluster, Launch, admin, block_on, connect, fresh};
 use serde_json::{Value, json};
 
+use crate::backup::{backup, restore};
 use crate::common::{ctl, durable, reconnect, take, wait_replicas_agree};
 use crate::failures::lost_group::{GROUPS, homes, id_in};
 use crate::membership::recovery::recover;
@@ -108,6 +109,47 @@ fn events_and_sessions_agree_on_who_is_online() {
         let (table, _) = ctl(node.admin(), &["sessions", "list", "--offline"]);
         assert!(table.contains("a/#") && !table.contains("live"), "{table}");
     });
+}
+
+#[test]
+fn epochs_go_on_rising_after_a_restore() {
+    block_on(async {
+        let [old, new] = ["old", "new"].map(|name| Launch::new(name).start());
+        let visit = async |node: &Broker| {
+            Client::connect(node.mqtt(), V5, durable(V5, "d"))
+                .await
+                .leave()
+                .await;
+            get(node, "sessions/d")["epoch"].as_u64().expect("a number")
+        };
+        let mut last = 0;
+        while last < 10 {
+            last = visit(&old).await;
+        }
+        restore(&new, &backup(&old));
+        assert!(visit(&new).await > last);
+    });
+}
+
+#[test]
+fn pages_of_sessions_pass_the_longest_ids() {
+    let node = Launch::new("one").start();
+    let ids = ["a", "b", "c", "d"].map(|end| "z".repeat(65_534) + end);
+    for id in &ids {
+        block_on(async {
+            Client::connect(node.mqtt(), V5, durable(V5, id))
+                .await
+                .leave()
+                .await
+        });
+    }
+    let mut cursor = String::new();
+    for id in ids {
+        assert!(cursor.len() < 2_000);
+        let page = get(&node, &format!("sessions?limit=1&cursor={cursor}"));
+        assert!(page["items"][0]["client_id"] == id);
+        cursor = page["next"].as_str().unwrap_or_default().into();
+    }
 }
 
 #[test]

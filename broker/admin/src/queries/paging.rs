@@ -170,7 +170,7 @@ pub(crate) fn beginning_of(cursor: &str) -> Option<&str> {
     (cursor.len() > CURSOR_BYTES_MAX).then_some(beginning)
 }
 
-fn shortened(key: &str) -> String {
+pub(crate) fn shortened(key: &str) -> String {
     if key.len() <= CURSOR_BYTES_MAX {
         return key.to_owned();
     }

@@ -80,10 +80,30 @@ pub(super) fn level_of(client: &str) -> String {
         return level;
     }
     for char in client.chars() {
-        match char {
-            '/' | '+' | '#' | '%' => level.push_str(&format!("%{:02X}", u32::from(char))),
-            plain => level.push(plain),
+        // A subscriber may close its connection at a control character or noncharacter (MQTT 5.0, section 1.5.4). A durable
+        // session would get that event again and again.
+        let is_noncharacter =
+            matches!(char, '\u{FDD0}'..='\u{FDEF}') || u32::from(char) & 0xFFFE == 0xFFFE;
+        if matches!(char, '/' | '+' | '#' | '%') || char.is_control() || is_noncharacter {
+            for byte in char.encode_utf8(&mut [0; 4]).bytes() {
+                let _ = write!(level, "%{byte:02X}");
+            }
+        } else {
+            level.push(char);
         }
     }
     level
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_level_has_no_character_that_a_subscriber_may_refuse() {
+        assert_eq!(
+            level_of("é /\n\u{85}\u{FDD0}\u{1FFFF}"),
+            "é %2F%0A%C2%85%EF%B7%90%F0%9F%BF%BF"
+        );
+    }
 }

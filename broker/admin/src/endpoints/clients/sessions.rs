@@ -22,7 +22,7 @@ use crate::backlogs::Estimates;
 use crate::context::Context;
 use crate::problem::problem;
 use crate::queries::broadcast;
-use crate::queries::paging::{LIMIT, LIMIT_MAX};
+use crate::queries::paging::{LIMIT, LIMIT_MAX, beginning_of, shortened};
 use crate::time::rfc3339;
 
 pub(crate) async fn sessions(
@@ -31,7 +31,7 @@ pub(crate) async fn sessions(
 ) -> Json<Page<Session>> {
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let prefix = query.prefix.unwrap_or_default();
-    let cursor = query.cursor.unwrap_or_default().into_bytes();
+    let cursor = position_of(&context.shared, query.cursor.unwrap_or_default()).await;
     let page = SummaryPage {
         after: cursor.max(just_before(&prefix)).into(),
         limit: u32::try_from(limit).unwrap_or(u32::MAX),
@@ -45,7 +45,33 @@ pub(crate) async fn sessions(
     page.items
         .retain(|one| query.connected.is_none_or(|wanted| one.connected == wanted));
     page.next.take_if(|last| !last.starts_with(&prefix));
+    page.next = page.next.as_deref().map(shortened);
     Json(page)
+}
+
+/// The client id that a cursor stands for. If a long id is gone, the page repeats those with the same beginning.
+async fn position_of(shared: &Shared, cursor: String) -> Vec<u8> {
+    let Some(beginning) = beginning_of(&cursor) else {
+        return cursor.into_bytes();
+    };
+    let mut next = Some(beginning.to_owned());
+    while let Some(after) = next.filter(|id| id.starts_with(beginning)) {
+        let page = SummaryPage {
+            after: after.into(),
+            limit: LIMIT as u32,
+            ..SummaryPage::default()
+        };
+        let found = page_of(shared, page, LIMIT).await;
+        if let Some(one) = found
+            .items
+            .into_iter()
+            .find(|one| shortened(&one.client_id) == cursor)
+        {
+            return one.client_id.into_bytes();
+        }
+        next = found.next;
+    }
+    beginning.into()
 }
 
 /// Bytes that sort before `text`, and after every smaller text. UTF-8 never contains 0xFF.

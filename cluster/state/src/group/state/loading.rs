@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::restore::Command;
 use flotte_proto::{BackupQueued, BackupSession, QueueLimits, Restore, RestoreReply, RestoreStep};
 
@@ -52,6 +53,10 @@ impl GroupState {
                     // Restored sessions get the epoch of BEGIN. Members of shared subscriptions name the epoch of SEAL. So
                     // another group's leader does not end a member because a replica here has not loaded its session yet.
                     RestoreStep::Begin => {
+                        // Subscribers compare the epochs of presence events. No group has had a connect in each ms since 1970.
+                        if self.sessions.level >= FeatureLevel::PRESENCE {
+                            self.last_epoch = self.last_epoch.max(self.time_ms);
+                        }
                         self.last_epoch += 1;
                         self.gate.set_epoch(self.last_epoch);
                     }
