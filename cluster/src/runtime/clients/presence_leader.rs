@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use flotte_cluster_base::tick;
 use flotte_cluster_steps::duties::presence::Rounds;
 use flotte_proto::session_command::Command;
 use futures::future::OptionFuture;
@@ -30,7 +31,9 @@ impl GroupLeader {
     /// Returns when this node no longer serves as the leader.
     async fn publish_presence(&self) {
         let machine = &self.replica.machine;
-        let (mut rounds, mut in_flight) = (Rounds::new(self.group), FuturesUnordered::new());
+        let next_tick = |now: Instant| tick::at_or_after(now.into()).into_std();
+        let (mut rounds, mut in_flight) =
+            (Rounds::new(self.group, next_tick), FuturesUnordered::new());
         loop {
             let now = Instant::now();
             if let Some(done) = rounds.poll_commit(now) {

@@ -15,8 +15,6 @@ use flotte_proto::{OutboxKey, PresenceDone, PresenceEvent};
 const PRESENCE: u32 = 1 << 29;
 /// The new events of a round: about a thousand.
 const ROUND_BYTES: usize = 192 << 10;
-/// Rounds are this far apart unless they are full. So the events of a busy group share the commits of their subscribers.
-const GAP: Duration = Duration::from_millis(25);
 /// A round that takes this long waits for a silent node or group. The next one begins, for the sake of the other subscribers.
 const STUCK: Duration = Duration::from_millis(500);
 /// No round begins while those in flight have this size.
@@ -50,6 +48,8 @@ impl Round {
 #[derive(Debug)]
 pub struct Rounds {
     group: GroupId,
+    /// There is one round for each tick, unless rounds are full. So the busy groups of a node share the commits of their subscribers.
+    next_tick: fn(Instant) -> Instant,
     /// The events below this key are in all their queues.
     floor: u64,
     in_flight: VecDeque<InFlight>,
@@ -68,8 +68,9 @@ struct InFlight {
 }
 
 impl Rounds {
-    pub fn new(group: GroupId) -> Self {
+    pub fn new(group: GroupId, next_tick: fn(Instant) -> Instant) -> Self {
         Self {
+            next_tick,
             group,
             floor: 0,
             in_flight: VecDeque::new(),
@@ -149,14 +150,13 @@ impl Rounds {
 
     fn round_at(&self, events: &PresenceEvents, now: Instant) -> Option<Instant> {
         let bytes: usize = self.in_flight.iter().map(|round| round.bytes).sum();
-        let pause = match bytes {
-            0 if self.was_full => Duration::ZERO,
-            0 => GAP,
-            1..IN_FLIGHT_BYTES_MAX => STUCK,
-            _ => return None,
+        let at = match (self.began, bytes) {
+            (_, IN_FLIGHT_BYTES_MAX..) => return None,
+            (Some(began), 1..) => began + STUCK,
+            (Some(began), 0) if !self.was_full => (self.next_tick)(began),
+            _ => now,
         };
-        self.is_behind(events)
-            .then(|| self.began.map_or(now, |began| began + pause))
+        self.is_behind(events).then_some(at)
     }
 
     /// The events from this key on were in no round.
@@ -177,6 +177,7 @@ mod tests {
     use super::*;
 
     const GROUP: GroupId = GroupId(1);
+    const GAP: Duration = Duration::from_millis(50);
     const DESTINATIONS: usize = 3;
 
     fn push(events: &mut PresenceEvents, client: &str) {
@@ -199,7 +200,7 @@ mod tests {
     #[test]
     fn a_quiet_event_goes_at_once_and_the_next_ones_together() {
         let (mut rounds, mut events, now) = (
-            Rounds::new(GROUP),
+            Rounds::new(GROUP, |now| now + GAP),
             PresenceEvents::default(),
             Instant::now(),
         );
@@ -228,7 +229,7 @@ mod tests {
     #[test]
     fn rounds_pass_a_stuck_one_up_to_a_limit() {
         let (mut rounds, mut events, mut now) = (
-            Rounds::new(GROUP),
+            Rounds::new(GROUP, |now| now + GAP),
             PresenceEvents::default(),
             Instant::now(),
         );
@@ -260,7 +261,7 @@ mod tests {
     impl Default for Leader {
         fn default() -> Self {
             Self {
-                rounds: Rounds::new(GROUP),
+                rounds: Rounds::new(GROUP, |now| now + GAP),
                 open: Vec::new(),
                 links: Default::default(),
             }
