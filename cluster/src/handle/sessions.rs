@@ -108,11 +108,6 @@ impl DurableSession {
         Ok(durable)
     }
 
-    /// Call it before the subscriptions are taken.
-    pub fn has_subscriptions(&self) -> bool {
-        !self.beginning.subscriptions.is_empty()
-    }
-
     /// Takes the subscriptions that the session had when it was opened.
     pub fn take_subscriptions(&mut self) -> Vec<Subscription> {
         std::mem::take(&mut self.beginning.subscriptions)

@@ -113,6 +113,11 @@ fn a_subscriber_without_a_stored_user_keeps_its_queue_when_users_are_turned_on()
         node.restart();
         wait_node_ready(&node);
         assert_eq!(code(&node, hello()).await, NOT_AUTHORIZED);
+        // Without an expiry, the session would end with the connection.
+        assert_eq!(
+            code(&node, connect("reader").resume()).await,
+            NOT_AUTHORIZED
+        );
         node.wait_logged("no rule covers the client");
         Device::unlimited(&node)
             .join(&node, hello())

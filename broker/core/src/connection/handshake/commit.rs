@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use flotte_cluster::handle::QueueOwner;
-use flotte_cluster::handle::{DurableSession, Opened, Refused};
+use flotte_cluster::handle::{Opened, Refused};
 use flotte_cluster::wire::{Open, QueueLimits, StorageLimit};
 use flotte_mqtt::reason::ReasonCode;
 use metrics::counter;
@@ -54,6 +54,12 @@ impl Arrival {
         pending: &mut PendingConnect,
     ) -> Option<Opened> {
         let shared = &self.worker.shared;
+        // The queue of such a client would be dropped as denied.
+        if !admitted.connect.clean_start && self.is_uncovered(admitted) {
+            let why = "no rule covers the client, so its session would lose its messages: store its user, or set `acl.default`";
+            self.refuse_because(admitted.connect.version, ReasonCode::NotAuthorized, why);
+            return None;
+        }
         let state = Rc::new(Cell::new(ClientState::Here));
         let mut opening = self.propose(admitted, &state);
         // A drain may have started during authentication. From here on, a drain waits for this Open.
@@ -88,25 +94,13 @@ impl Arrival {
         None
     }
 
-    /// Refuses a returning subscriber that has lost all its rights only because `auth.cluster` was turned on before its user was
-    /// stored. Its queue would be dropped as denied.
-    pub(super) fn refuses_uncovered(&self, admitted: &Admitted, opened: &Opened) -> bool {
+    /// Tells whether a client has no rights only because `auth.cluster` was turned on before its user was stored.
+    fn is_uncovered(&self, admitted: &Admitted) -> bool {
         let (shared, subject) = (&self.worker.shared, &admitted.subject);
         let acl = &shared.config.acl;
-        let is_uncovered = shared.auth.has_cluster_users()
+        shared.auth.has_cluster_users()
             && (acl.file.is_none() && acl.default.is_none())
             && (subject.account.is_none() && subject.own_rules.is_none())
-            && opened
-                .durable
-                .as_ref()
-                .is_some_and(DurableSession::has_subscriptions);
-        if is_uncovered {
-            shared.registry.open_failed(&admitted.client);
-            shared.close_unopened(admitted.client.as_bytes().clone(), opened);
-            let why = "no rule covers the client, so its session would lose its messages: store its user, or set `acl.default`";
-            self.refuse_because(admitted.connect.version, ReasonCode::NotAuthorized, why);
-        }
-        is_uncovered
     }
 
     fn refuse_open(&self, admitted: &Admitted, refused: Refused) {

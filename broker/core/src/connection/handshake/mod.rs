@@ -155,9 +155,6 @@ impl Arrival {
         Span::current().record("client", admitted.client.as_str());
         let opened = Box::pin(self.commit(&admitted, &mut buffer, &mut pending)).await?;
         self.worker.pace.step().await;
-        if self.refuses_uncovered(&admitted, &opened) {
-            return None;
-        }
         admitted.is_on_trial |= opened.is_on_trial;
         let is_early = self.wants_presence() && !opened.has_presence;
         let connection = Box::pin(self.open(admitted, opened, decoder, buffer)).await?;
