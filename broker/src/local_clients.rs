@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 use flotte_admin as admin;
 use flotte_cluster::clients::budget::Memory;
 use flotte_cluster::handle::{
-    AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, PresenceRound, Shed, Unsettled, Wanted,
+    AllEnqueued, Delivered, Kick, Load, Local, OutboxEntry, PresenceRound, RoutedRound, Shed,
+    Unsettled, Wanted,
 };
 use flotte_cluster::wire::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
@@ -125,11 +126,13 @@ impl Local for LocalClients {
         outbox::publish(shared, entry, key, wanted).boxed()
     }
 
-    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, bool> {
+    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, Option<RoutedRound>> {
         let Some(shared) = self.shared.get().cloned() else {
-            return futures::future::ready(false).boxed();
+            return futures::future::ready(None).boxed();
         };
-        flotte_core::sys::publish_presence(shared, round).boxed()
+        flotte_core::sys::publish_presence(shared, round)
+            .map(Some)
+            .boxed()
     }
 
     fn clients(&self, request: ClientsRequest) -> BoxFuture<'static, ClientsResponse> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::budget::Memory;
-use flotte_cluster_steps::duties::presence::Round as PresenceRound;
+use flotte_cluster_steps::duties::presence::{Receiver, Round as PresenceRound};
 use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
@@ -35,8 +35,8 @@ pub trait Local: Send + Sync + 'static {
         key: OutboxKey,
         wanted: Wanted,
     ) -> BoxFuture<'static, Option<AllEnqueued>>;
-    /// Publishes presence events, whose times are dates. Resolves to whether each destination has enqueued them or is gone.
-    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, bool>;
+    /// Routes presence events, whose times are dates. Resolves to `None` if this node cannot.
+    fn publish_presence(&self, round: PresenceRound) -> BoxFuture<'static, Option<RoutedRound>>;
 
     /// Ends all connections and sessions, without wills, because this incarnation has ended. Resolves when all are ended.
     fn reset(&self) -> BoxFuture<'static, ()>;
@@ -115,3 +115,6 @@ pub enum Unanswered {
     #[error("runs an older version that cannot answer for other nodes: ask it directly")]
     OlderVersion,
 }
+
+/// The receivers of a round of presence events. Each future tells whether its destinations have enqueued the round or are gone.
+pub type RoutedRound = Vec<(Receiver, BoxFuture<'static, bool>)>;

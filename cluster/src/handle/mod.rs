@@ -51,7 +51,9 @@ pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
-pub use flotte_cluster_steps::duties::presence::Round as PresenceRound;
+pub use flotte_cluster_steps::duties::presence::{
+    Receiver as PresenceReceiver, Round as PresenceRound,
+};
 use flotte_cluster_steps::lease::Lease;
 pub use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_cluster_steps::link::{Forwarded, Pushed, SizeClass};
@@ -77,7 +79,9 @@ use tokio_util::sync::CancellationToken;
 pub use crate::config::Config;
 pub use crate::disk_space::Usage as DiskUsage;
 pub use crate::link::ForwardWaiter;
-pub use crate::local::{AllEnqueued, Kick, Load, Local, Progress, Shed, Unanswered, Wanted};
+pub use crate::local::{
+    AllEnqueued, Kick, Load, Local, Progress, RoutedRound, Shed, Unanswered, Wanted,
+};
 pub use crate::repeats::{Repeatable, Repeats};
 pub use crate::routings::Routing;
 use crate::runtime::devices::retaining::Retaining;

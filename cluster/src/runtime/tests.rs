@@ -46,8 +46,11 @@ impl Local for Nobody {
     ) -> BoxFuture<'static, Option<AllEnqueued>> {
         Box::pin(async { None })
     }
-    fn publish_presence(&self, _: crate::handle::PresenceRound) -> BoxFuture<'static, bool> {
-        Box::pin(async { true })
+    fn publish_presence(
+        &self,
+        _: crate::handle::PresenceRound,
+    ) -> BoxFuture<'static, Option<crate::handle::RoutedRound>> {
+        Box::pin(async { None })
     }
     fn reset(&self) -> BoxFuture<'static, ()> {
         Box::pin(async {})

@@ -215,7 +215,7 @@ fn a_subscriber_in_a_lost_group_holds_up_no_other_and_misses_nothing() {
         let mut other = watcher(node, &id_at(here), &filter).await;
         killed.kill9();
         let visit = [(&*node, "+"), (node, "client")];
-        for _ in 0..2 {
+        for _ in 0..20 {
             Client::connect(node.mqtt(), V5, connect(&device))
                 .await
                 .leave()
@@ -224,7 +224,7 @@ fn a_subscriber_in_a_lost_group_holds_up_no_other_and_misses_nothing() {
         }
         assert!(admin::metric(node.admin(), "flotte_presence_lag_seconds") > Some(0.0));
         killed.restart();
-        expect(&mut watcher(node, &lost, &filter).await, &visit.repeat(2)).await;
+        expect(&mut watcher(node, &lost, &filter).await, &visit.repeat(20)).await;
     });
 }
 

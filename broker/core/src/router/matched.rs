@@ -10,7 +10,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::Router;
 use super::share::node_choice::{Chooser, Criteria};
@@ -23,7 +23,7 @@ const TARGETS_MAX: usize = 8_192;
 const BYPASSES: u16 = 1_024;
 
 /// The receivers of a topic.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Matched {
     /// Sessions of this node.
     pub targets: Vec<Target>,
@@ -81,6 +81,32 @@ impl Matched {
     /// Tells whether other nodes or session groups may have to enqueue the message.
     pub fn is_remote(&self) -> bool {
         !self.nodes.is_empty() || !self.shares.is_empty() || !self.groups.is_empty()
+    }
+
+    /// Divides the receivers of a QoS 1 message by the session group that stores it for them. No part is empty.
+    pub(crate) fn split(mut self) -> Vec<(Option<GroupId>, Matched)> {
+        let sessions = self.groups.drain(..).map(|one| {
+            (
+                Some(one.0),
+                Matched {
+                    groups: smallvec![one],
+                    ..Matched::default()
+                },
+            )
+        });
+        let queued = self.shares.extract_if(.., |one| one.queue.is_some());
+        let queues = queued.map(|one| {
+            (
+                one.queue.map(|(group, _)| group),
+                Matched {
+                    shares: vec![one],
+                    ..Matched::default()
+                },
+            )
+        });
+        let mut parts = Vec::from_iter(sessions.chain(queues));
+        parts.extend((!self.is_empty()).then_some((None, self)));
+        parts
     }
 
     /// Says where a message goes, for a trace.

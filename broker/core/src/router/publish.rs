@@ -64,20 +64,10 @@ impl Router {
         let mut matched = self.matched(&message.topic, &message.publisher);
         // A connected durable session gets the message directly. Its session group would deliver it a second time.
         matched.groups.clear();
-        self.route_own(message, &matched, None);
-    }
-
-    /// Like [`Router::route`], but a message for nobody does not count as an unmatched publish.
-    pub fn route_own(
-        self: &Arc<Self>,
-        message: &Outgoing,
-        matched: &Matched,
-        completion: Option<&Arc<Completion>>,
-    ) {
-        if matched.is_empty() {
-            self.show(message, matched);
-        } else {
-            self.route(message, matched, completion);
+        self.show(message, &matched);
+        // A message for nobody does not count as an unmatched publish.
+        if !matched.is_empty() {
+            self.send(message, &matched, None, None);
         }
     }
 
@@ -92,6 +82,7 @@ impl Router {
     }
 
     /// Like [`Router::route`]. With `early`, `completion` does not wait for the session groups.
+    #[inline]
     pub fn route_with(
         self: &Arc<Self>,
         message: &Outgoing,
@@ -100,6 +91,17 @@ impl Router {
         early: Option<ForGroups<'_>>,
     ) -> PublishOutcome {
         self.show(message, matched);
+        self.send(message, matched, completion, early)
+    }
+
+    /// Like [`Router::route_with`], without [`Router::show`].
+    pub(crate) fn send(
+        self: &Arc<Self>,
+        message: &Outgoing,
+        matched: &Matched,
+        completion: Option<&Arc<Completion>>,
+        early: Option<ForGroups<'_>>,
+    ) -> PublishOutcome {
         let is_declined = message.skips_owner && matched.has_only_owner();
         let mut outcome = PublishOutcome {
             matched: !matched.is_empty() && !is_declined,
@@ -183,7 +185,7 @@ impl Router {
 
     /// Shows a message that this node routes to the traces and live views.
     #[inline]
-    fn show(&self, message: &Outgoing, matched: &Matched) {
+    pub(crate) fn show(&self, message: &Outgoing, matched: &Matched) {
         self.taps.published(message, || matched.describe());
         self.trace_denied(message, matched.denied);
     }

@@ -1,20 +1,22 @@
 //! Publishes the presence events of a session group as `$SYS/presence/ID`. The group's leader does this, whatever its own
 //! `sys.presence` says.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flotte_auth::shown_name;
-use flotte_cluster::handle::PresenceRound;
+use flotte_cluster::handle::{PresenceReceiver, PresenceRound, RoutedRound};
 use flotte_cluster::wire::PresenceEvent;
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ClientId, QoS};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::client_events::level_of;
-use crate::router::{AckTarget, Completion, Outgoing, topic_from};
+use crate::router::{AckTarget, Completion, Outgoing, Router, topic_from};
 use crate::session::flush_dirty;
 use crate::state::Shared;
 
@@ -32,33 +34,70 @@ struct Payload<'a> {
     reason: Option<&'a str>,
 }
 
-/// Routes a round. Returns whether each destination has enqueued it or is gone.
-pub async fn publish_presence(shared: Arc<Shared>, round: PresenceRound) -> bool {
-    let (task, enqueued) = oneshot::channel();
-    let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
+/// The completion of a round at each of its receivers.
+#[derive(Default)]
+struct Completions {
+    open: BTreeMap<PresenceReceiver, Arc<Completion>>,
+    routed: RoutedRound,
+}
+
+impl Completions {
+    fn of(&mut self, receiver: PresenceReceiver) -> &Arc<Completion> {
+        self.open.entry(receiver).or_insert_with(|| {
+            let (task, enqueued) = oneshot::channel();
+            // The wait fails if a destination gives up its share of the completion.
+            self.routed
+                .push((receiver, enqueued.map(|result| result.is_ok()).boxed()));
+            Completion::new(AckTarget::Task(Mutex::new(Some(task))))
+        })
+    }
+}
+
+/// Routes a round.
+pub async fn publish_presence(shared: Arc<Shared>, round: PresenceRound) -> RoutedRound {
+    let mut completions = Completions::default();
+    completions.of(round.first_receiver());
     for clients in round.clients.chunks(CLIENTS_PER_TURN) {
         for events in clients {
-            let Some((client, topic)) = events.first().and_then(client_and_topic) else {
-                continue;
-            };
-            let matched = shared.router.matched(&topic, &client);
-            for event in events {
-                let mut message = Outgoing::from(message(event, &client, &topic));
-                message.dedup_key = Some(round.key_of(event));
-                shared
-                    .router
-                    .route_own(&message, &matched, Some(&completion));
-            }
+            route(&shared.router, &round, events, &mut completions);
         }
         flush_dirty(shared.cluster().lease());
         if clients.len() == CLIENTS_PER_TURN {
             tokio::task::yield_now().await;
         }
     }
-    completion.done();
-    // The wait fails if a destination gives up its share of the completion.
-    drop((completion, round));
-    enqueued.await.is_ok()
+    for completion in completions.open.into_values() {
+        completion.done();
+    }
+    completions.routed
+}
+
+/// Routes the events of one client.
+fn route(
+    router: &Arc<Router>,
+    round: &PresenceRound,
+    events: &[PresenceEvent],
+    completions: &mut Completions,
+) {
+    let Some((client, topic)) = events.first().and_then(client_and_topic) else {
+        return;
+    };
+    let messages = Vec::from_iter(events.iter().map(|event| Outgoing {
+        dedup_key: Some(round.key_of(event)),
+        ..message(event, &client, &topic).into()
+    }));
+    let matched = router.matched(&topic, &client);
+    if round.is_for(PresenceReceiver::Nodes) {
+        messages
+            .iter()
+            .for_each(|message| router.show(message, &matched));
+    }
+    for (group, part) in matched.split() {
+        let receiver = group.map_or(PresenceReceiver::Nodes, PresenceReceiver::Group);
+        for message in messages.iter().filter(|_| round.is_for(receiver)) {
+            router.send(message, &part, Some(completions.of(receiver)), None);
+        }
+    }
 }
 
 /// Every client id that a CONNECT may have gives a topic.

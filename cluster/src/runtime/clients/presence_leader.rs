@@ -32,8 +32,8 @@ impl GroupLeader {
     async fn publish_presence(&self) {
         let machine = &self.replica.machine;
         let next_tick = |now: Instant| tick::at_or_after(now.into()).into_std();
-        let (mut rounds, mut in_flight) =
-            (Rounds::new(self.group, next_tick), FuturesUnordered::new());
+        let mut rounds = Rounds::new(self.group, machine.read().presence(), next_tick);
+        let mut in_flight = FuturesUnordered::new();
         loop {
             let now = Instant::now();
             if let Some(done) = rounds.poll_commit(now) {
@@ -61,22 +61,23 @@ impl GroupLeader {
                     event.time_ms = machine.time().date_ms(event.time_ms);
                 }
                 let end = round.end;
-                in_flight.push(
-                    self.node
-                        .local
-                        .publish_presence(round)
-                        .map(move |is_done| (end, is_done)),
-                );
+                let Some(routed) = self.node.local.publish_presence(round).await else {
+                    return;
+                };
+                for (receiver, enqueued) in routed {
+                    rounds.handle_routed(receiver);
+                    in_flight.push(enqueued.map(move |is_done| (receiver, end, is_done)));
+                }
             }
             tokio::select! {
                 () = machine.presence_added(), if !is_behind => {}
                 Some(()) = OptionFuture::from(due_at.map(|at| sleep_until(at.into()))) => {}
-                Some((end, is_done)) = in_flight.next() => {
+                Some((receiver, end, is_done)) = in_flight.next() => {
                     // When an incarnation ends, its links close, and the wait ends although events may not be enqueued.
                     if !is_done || self.node.incarnation().is_none_or(|now| now.me != self.incarnation.me) {
                         return;
                     }
-                    rounds.handle_enqueued(end, Instant::now());
+                    rounds.handle_enqueued(receiver, end, Instant::now());
                 }
             }
         }

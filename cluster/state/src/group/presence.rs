@@ -37,8 +37,12 @@ impl PresenceEvents {
 
     /// All events with a lower key are published or dropped.
     pub fn floor(&self) -> u64 {
-        self.oldest()
-            .map_or(self.head.last_key + 1, |event| event.key)
+        self.oldest().map_or(self.end(), |event| event.key)
+    }
+
+    /// Above all keys.
+    pub fn end(&self) -> u64 {
+        self.head.last_key + 1
     }
 
     /// The number of events that found no room, since the group was created.
@@ -53,7 +57,7 @@ impl PresenceEvents {
     /// Adds an event of the log entry at `index`, and gives it a key. Keys are never below the index. So they jump with it in a
     /// recovery, above all keys that the lost replicas gave out.
     pub fn push(&mut self, mut event: PresenceEvent, index: u64) {
-        event.key = index.max(self.head.last_key + 1);
+        event.key = index.max(self.end());
         self.head.last_key = event.key;
         self.restore(event);
         while self.bytes > BYTES_MAX {
