@@ -222,7 +222,7 @@ impl ShareMembership {
         let report = report.to_wire(rand::random());
         self.incarnation.acks.add(group, |acks| {
             acks.handle_intake(self.key.clone(), report, confirm);
-            Due::Soon
+            if is_urgent { Due::Hurried } else { Due::Soon }
         });
     }
 
@@ -236,9 +236,7 @@ impl ShareMembership {
     /// Proposes the urgent outcomes and reports. They wait for this call, so that a completed job and its credit share a commit.
     pub fn flush(&self) {
         if self.is_hurried.swap(false, Ordering::AcqRel) {
-            self.incarnation
-                .acks
-                .add(self.lanes.home.group, |_| Due::Now);
+            self.incarnation.acks.hurry();
         }
     }
 
@@ -268,12 +266,13 @@ impl ShareMembership {
             None if is_member => {}
             None => return,
         }
-        if is_urgent(fate, self.window.load(Ordering::Relaxed)) {
+        let is_urgent = is_urgent(fate, self.window.load(Ordering::Relaxed));
+        if is_urgent {
             self.is_hurried.store(true, Ordering::Release);
         }
         self.incarnation.acks.add(lane.group, |acks| {
             acks.handle_shared(key, number, fate);
-            Due::Soon
+            if is_urgent { Due::Hurried } else { Due::Soon }
         });
     }
 

@@ -28,11 +28,13 @@ pub enum Due {
     /// After the shorter delay for shared subscriptions.
     Soon,
     Now,
+    /// At the next [`AckBatcher::hurry`], or else like `Soon`.
+    Hurried,
 }
 
 pub struct AckBatcher {
     groups: BTreeMap<GroupId, Mutex<Batching>>,
-    /// One signal for each kind of [`Due`]. `Later` is also signalled with `Soon` and `Now`.
+    /// One signal for each kind of [`Due`] up to `Now`. `Later` is also signalled with `Soon` and `Now`.
     due: [Notify; 4],
     proposers: Arc<Proposers>,
     tasks: Tasks,
@@ -41,6 +43,9 @@ pub struct AckBatcher {
 #[derive(Default)]
 struct Batching {
     acks: Acks,
+    is_pending: bool,
+    /// The batch goes at the next signal `Now`. Those of other groups go on gathering, because each costs a commit.
+    is_urgent: bool,
     /// The task that notifies the waiters of the previous batch.
     notifying: Option<JoinHandle<Option<()>>>,
 }
@@ -60,12 +65,22 @@ impl AckBatcher {
     /// Adds to the batch of a group.
     pub fn add(&self, group: GroupId, event: impl FnOnce(&mut Acks) -> Due) {
         if let Some(batching) = self.groups.get(&group) {
-            let due = event(&mut batching.lock().acks);
+            let mut batching = batching.lock();
+            let due = event(&mut batching.acks);
+            batching.is_pending = true;
+            batching.is_urgent |= matches!(due, Due::Now | Due::Hurried);
+            drop(batching);
+            let due = if due == Due::Hurried { Due::Soon } else { due };
             if matches!(due, Due::Soon | Due::Now) {
                 self.due[Due::Later as usize].notify_one();
             }
             self.due[due as usize].notify_one();
         }
+    }
+
+    /// Proposes the batches with anything [`Due::Hurried`].
+    pub fn hurry(&self) {
+        self.due[Due::Now as usize].notify_one();
     }
 
     async fn run(self: Arc<Self>) {
@@ -75,12 +90,28 @@ impl AckBatcher {
                 () = later.notified() => {}
                 () = lazily.notified().then(|()| sleep(GATHER_LAZY)) => {}
             }
-            tokio::select! {
-                () = now.notified() => {}
-                () = soon.notified().then(|()| sleep(GATHER_SHARED)) => {}
-                () = sleep(GATHER) => {}
+            let mut gathered = std::pin::pin!(async {
+                tokio::select! {
+                    () = soon.notified().then(|()| sleep(GATHER_SHARED)) => {}
+                    () = sleep(GATHER) => {}
+                }
+            });
+            loop {
+                let is_over = tokio::select! {
+                    () = now.notified() => false,
+                    () = &mut gathered => true,
+                };
+                for (group, _) in self
+                    .groups
+                    .iter()
+                    .filter(|(_, one)| is_over || one.lock().is_urgent)
+                {
+                    self.flush(*group);
+                }
+                if is_over || !self.groups.values().any(|one| one.lock().is_pending) {
+                    break;
+                }
             }
-            self.groups.keys().for_each(|group| self.flush(*group));
         }
     }
 
@@ -90,6 +121,7 @@ impl AckBatcher {
         let Some(mut batching) = self.groups.get(&group).map(Mutex::lock) else {
             return;
         };
+        (batching.is_pending, batching.is_urgent) = (false, false);
         let Some((settle, waiting)) = batching.acks.poll() else {
             return;
         };

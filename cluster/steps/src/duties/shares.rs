@@ -35,8 +35,9 @@ impl ShareDuties {
         shares: &Shares,
         now_ms: u64,
     ) -> Vec<(u64, Enqueue)> {
-        let all = shares.moving(group, 0, now_ms);
-        let new = all.filter(|(key, _)| !self.moving.contains(key));
+        // Moves begin in the order of their keys.
+        let from = self.moving.last().map_or(0, |key| key + 1);
+        let new = shares.moving(group, from, now_ms);
         let next: Vec<_> = new.take(MOVES_MAX - self.moving.len()).collect();
         self.moving.extend(next.iter().map(|(key, _)| *key));
         next

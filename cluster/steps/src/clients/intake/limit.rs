@@ -1,5 +1,6 @@
 //! How many jobs a connection holds at most, if its client would accept more. Most clients accept 65,535, and then work on one at a
-//! time. So a connection gets one window for each subscription, with all lanes as one. A fast one gets what it does in 0.25 s.
+//! time. So a connection gets one window for each subscription, with all lanes as one. A fast one gets half of that, and what it does
+//! in 0.25 s. So the limit rises as soon as the first window is used.
 
 use super::LaneTerms;
 
@@ -39,7 +40,7 @@ impl JobLimit {
             1 => self.takes,
             _ => 0,
         };
-        self.floor.max(takes / 2)
+        self.floor + takes.saturating_sub(self.floor) / 2
     }
 
     pub fn handle_take(&mut self, now_ms: u64) {
