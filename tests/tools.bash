@@ -71,7 +71,7 @@ need() {
 # Daemons are in folders that the PATH of some users leaves out. A library is named by one of its headers.
 has() {
     [[ "$1" != *.h || ! -f "/usr/include/$1" ]] || return 0
-    PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null
+    PATH="$PATH:/usr/sbin:/sbin$(printf :%s /usr/lib/postgresql/*/bin)" command -v "$1" >/dev/null
 }
 
 # The Debian package of a command, where their names differ.
@@ -86,6 +86,7 @@ package_of() {
         mosquitto_*) echo mosquitto-clients ;;
         nft) echo nftables ;;
         node) echo nodejs ;;
+        postgres | psql) echo postgresql ;;
         readelf) echo binutils ;;
         script) echo bsdutils ;;
         systemd-analyze) echo systemd ;;

@@ -12,6 +12,7 @@ import { publish } from "./views/publish.js";
 import { receivers } from "./views/receivers.js";
 import { retained } from "./views/retained.js";
 import { shares } from "./views/shares.js";
+import { sinks } from "./views/sinks.js";
 import { slow } from "./views/slow.js";
 import { subscriptions } from "./views/subscriptions.js";
 import { topicTrace } from "./views/trace.js";
@@ -57,6 +58,7 @@ export const SECTIONS = [
     views: [
       { path: "listeners", view: listeners, tab: "Listeners" },
       { path: "bridges", view: bridges, tab: "Bridges" },
+      { path: "sinks", view: sinks, tab: "Sinks" },
     ],
   },
   { title: "Nodes", icon: "nodes", views: [{ path: "nodes", view: nodes }] },

@@ -214,6 +214,7 @@ fn outgoing_from(publish: Forward) -> Option<Outgoing> {
         retain_index: publish.retain_index,
         skips_owner: false,
         routing: None,
+        user: None,
         dedup_key: publish.outbox_key,
         origin: publish.origin,
     })

@@ -19,6 +19,7 @@ mod runtime;
 
 pub use flotte_cluster_backup as backup;
 pub use flotte_cluster_base::{clock, descriptors, eviction, glob, id, level, log_limit, tick};
+pub use flotte_cluster_sinks as sinks;
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};
 pub use flotte_cluster_users as users;
@@ -32,12 +33,12 @@ pub mod wire {
     pub use flotte_proto::clients_response::Kicked;
     pub use flotte_proto::retain_reply::Result as RetainResult;
     pub use flotte_proto::{
-        AclDecision, AclTest, Addressee, AdminQuery, BranchesAsked, ChangeWill, ClientSession,
-        ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue, EnqueueReply,
-        Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor, NamedClients,
-        Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PresenceEvent, Publication,
-        QueueLimits, QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage, SharePick,
-        ShareStrategy, SnOpen, SnTopicId, StorageLimit, StoreTopicId, Subscription, SummaryPage,
-        TopicSummary, TraceContext,
+        AclDecision, AclTest, Addressee, AdminQuery, AdvanceLane, BranchesAsked, ChangeWill,
+        ClientSession, ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue,
+        EnqueueReply, Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor,
+        NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PresenceEvent,
+        Publication, QueueLimits, QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage,
+        SettledRun, SharePick, ShareStrategy, SinkCopies, SnOpen, SnTopicId, Stamp, StorageLimit,
+        StoreTopicId, Subscription, SummaryPage, TopicSummary, TraceContext,
     };
 }

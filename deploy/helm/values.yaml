@@ -189,6 +189,15 @@ admin:
       # Empty: the names of the headless Service and of the pods, and localhost.
       dnsNames: []
 
+# Sinks send messages to an HTTP service, PostgreSQL or Kafka.
+sinks:
+  # The settings of each sink, by its name. A hook sets them after each install, upgrade and rollback. It never removes a sink.
+  declared: {}
+  # With the passwords, headers and certificates that sinks name. The nodes mount it as sinks.secrets_dir.
+  existingSecret: ""
+  # How long the hook tries. Keep it below Helm's --timeout.
+  timeoutSeconds: 240
+
 # More of flotte.toml, such as [[bridge]] and [sparkplug].
 # Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
 extraConfig: ""
@@ -256,7 +265,7 @@ networkPolicy:
   # Who reaches the admin port. Empty: every pod.
   adminFrom: []
   extraIngress: []
-  # Lets the nodes reach only DNS, each other and what `rules` allow, such as a JWKS address or the broker of a bridge.
+  # Lets the nodes reach only DNS, each other and what `rules` allow, such as a JWKS address or the target of a bridge or sink.
   egress:
     enabled: false
     rules: []

@@ -303,7 +303,7 @@ tests:
           - exp_labels: {severity: critical, job: flotte}
             exp_annotations:
               summary: "Durable queues of the Flotte cluster flotte overflow"
-              description: "Full queues of durable sessions or shared subscriptions have dropped or refused messages in the last two minutes. `flotte ctl status` names the queues and the limit."
+              description: "Full queues of durable sessions, shared subscriptions or sinks have dropped or refused messages in the last two minutes. `flotte ctl status` names the queues and the limit."
               runbook_url: deploy/docs/monitoring.md#flottedurablequeueoverflows
       - {eval_time: 8m, alertname: FlotteDurableQueueOverflows, exp_alerts: []}
 
@@ -763,6 +763,77 @@ tests:
               summary: "The bridge cloud of the Flotte cluster mqtt is more than five minutes behind"
               description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
               runbook_url: deploy/docs/monitoring.md#flottebridgebehind
+
+  - name: a sink is down if one node cannot deliver, and behind if its outages are short
+    interval: 1m
+    input_series:
+      - series: flotte_sink_up{job="mqtt", instance="a", sink="db"}
+        values: 1x40
+      - series: flotte_sink_up{job="mqtt", instance="b", sink="db"}
+        values: 0x19 1 0x2 1 0x2 1 0x2 1x8
+      - series: flotte_sink_lag_seconds{job="mqtt", instance="a", sink="db", lane="0"}
+        values: 0x40
+      - series: flotte_sink_lag_seconds{job="mqtt", instance="b", sink="db", lane="1"}
+        values: 0+60x35 0x4
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteSinkDown, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FlotteSinkDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, sink: db}
+            exp_annotations:
+              summary: "The sink db of the Flotte cluster mqtt is down"
+              description: "Messages wait in its queue until that is full. `flotte ctl sinks` gives the reason."
+              runbook_url: deploy/docs/monitoring.md#flottesinkdown
+      - {eval_time: 19m, alertname: FlotteSinkBehind, exp_alerts: []}
+      - {eval_time: 31m, alertname: FlotteSinkDown, exp_alerts: []}
+      - eval_time: 31m
+        alertname: FlotteSinkBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, sink: db}
+            exp_annotations:
+              summary: "The sink db of the Flotte cluster mqtt is paused or more than five minutes behind"
+              description: "Messages wait in its queue until that is full. `flotte ctl sinks` shows its state and its lag."
+              runbook_url: deploy/docs/monitoring.md#flottesinkbehind
+      - {eval_time: 37m, alertname: FlotteSinkBehind, exp_alerts: []}
+
+  - name: a forgotten pause counts as behind, even without lag
+    interval: 1m
+    input_series:
+      - series: flotte_sink_paused{job="mqtt", instance="a", sink="db"}
+        values: 1x14 0x5
+      - series: flotte_sink_lag_seconds{job="mqtt", instance="a", sink="db", lane="0"}
+        values: 0x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: FlotteSinkBehind, exp_alerts: []}
+      - eval_time: 11m
+        alertname: FlotteSinkBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, sink: db}
+            exp_annotations:
+              summary: "The sink db of the Flotte cluster mqtt is paused or more than five minutes behind"
+              description: "Messages wait in its queue until that is full. `flotte ctl sinks` shows its state and its lag."
+              runbook_url: deploy/docs/monitoring.md#flottesinkbehind
+      - {eval_time: 16m, alertname: FlotteSinkBehind, exp_alerts: []}
+
+  - name: dead letters count until they are gone, whichever node reports them
+    interval: 1m
+    input_series:
+      - series: flotte_sink_dead_letters{job="mqtt", instance="a", sink="db", lane="dead"}
+        values: 0x4 1x4 stale
+      - series: flotte_sink_dead_letters{job="mqtt", instance="b", sink="db", lane="dead"}
+        values: _x10 1x4 0x4
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlotteSinkDeadLetters, exp_alerts: []}
+      - eval_time: 10m
+        alertname: FlotteSinkDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqtt, sink: db}
+            exp_annotations:
+              summary: "The sink db of the Flotte cluster mqtt has dead letters"
+              description: "These messages have not reached the target. `flotte ctl sinks dead db` gives the reasons."
+              runbook_url: deploy/docs/monitoring.md#flottesinkdeadletters
+      - {eval_time: 16m, alertname: FlotteSinkDeadLetters, exp_alerts: []}
 
   - name: a replica differs from its leader
     interval: 1m

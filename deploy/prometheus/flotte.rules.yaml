@@ -263,7 +263,7 @@ groups:
           severity: critical
         annotations:
           summary: "Durable queues of the Flotte cluster {{ $labels.job }} overflow"
-          description: "Full queues of durable sessions or shared subscriptions have dropped or refused messages in the last two minutes. `flotte ctl status` names the queues and the limit."
+          description: "Full queues of durable sessions, shared subscriptions or sinks have dropped or refused messages in the last two minutes. `flotte ctl status` names the queues and the limit."
           runbook_url: deploy/docs/monitoring.md#flottedurablequeueoverflows
 
       # The nodes tell steady growth from bursts, so this does not wait. 0 means that a queue overflows, which has its own alert.
@@ -418,6 +418,40 @@ groups:
           summary: "The bridge {{ $labels.bridge }} of the Flotte cluster {{ $labels.job }} is more than five minutes behind"
           description: "It connects, but the line or the remote broker takes messages too slowly or not at all."
           runbook_url: deploy/docs/monitoring.md#flottebridgebehind
+
+      # Each node delivers its own lanes, so one node is enough. The alerts for durable queues report a full lane.
+      - alert: FlotteSinkDown
+        expr: min by (namespace, job, sink) (flotte_sink_up) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The sink {{ $labels.sink }} of the Flotte cluster {{ $labels.job }} is down"
+          description: "Messages wait in its queue until that is full. `flotte ctl sinks` gives the reason."
+          runbook_url: deploy/docs/monitoring.md#flottesinkdown
+
+      # This includes a target whose outages are each too short for FlotteSinkDown.
+      - alert: FlotteSinkBehind
+        expr: |
+          (max by (namespace, job, sink) (flotte_sink_lag_seconds) > 300 or max by (namespace, job, sink) (flotte_sink_paused) == 1)
+            unless on (namespace, job, sink) ALERTS{alertname="FlotteSinkDown", alertstate="firing"}
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The sink {{ $labels.sink }} of the Flotte cluster {{ $labels.job }} is paused or more than five minutes behind"
+          description: "Messages wait in its queue until that is full. `flotte ctl sinks` shows its state and its lag."
+          runbook_url: deploy/docs/monitoring.md#flottesinkbehind
+
+      - alert: FlotteSinkDeadLetters
+        expr: sum by (namespace, job, sink) (flotte_sink_dead_letters) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The sink {{ $labels.sink }} of the Flotte cluster {{ $labels.job }} has dead letters"
+          description: "These messages have not reached the target. `flotte ctl sinks dead {{ $labels.sink }}` gives the reasons."
+          runbook_url: deploy/docs/monitoring.md#flottesinkdeadletters
 
       - alert: FlottePresenceBehind
         expr: max by (namespace, job) (flotte_presence_lag_seconds) > 30

@@ -34,3 +34,27 @@ impl session_command::Command {
         SessionCommand { command }.encode_to_vec().into()
     }
 }
+
+impl Stamp {
+    /// Encodes the stamp for [`SinkCopies`].
+    pub fn to_bytes(&self) -> Bytes {
+        self.encode_length_delimited_to_vec().into()
+    }
+}
+
+impl SettledRun {
+    /// Adds the fate of one copy. It extends the last run if it can.
+    #[inline]
+    pub fn append(runs: &mut Vec<Self>, sequence: u64, fate: Fate) {
+        match runs.last_mut() {
+            Some(last) if last.first + u64::from(last.count) == sequence && last.fate() == fate => {
+                last.count += 1
+            }
+            _ => runs.push(Self {
+                first: sequence,
+                count: 1,
+                fate: fate.into(),
+            }),
+        }
+    }
+}

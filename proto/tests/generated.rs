@@ -13,6 +13,7 @@ fn generate(into: &Path) -> Result<String, Box<dyn std::error::Error>> {
         // Few messages are traced.
         .boxed(".flotte.v1.Forward.trace")
         .boxed(".flotte.v1.Publication.trace")
+        .boxed(".flotte.v1.Enqueue.sinks")
         .out_dir(into)
         .compile_fds(descriptors)?;
     Ok(std::fs::read_to_string(into.join("flotte.v1.rs"))?)

@@ -22,8 +22,8 @@ from schemathesis.specs.openapi import checks
 BASE = "/api/v1"
 ANSWER_CHECKS = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
 GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_method", "negative_data_rejection", "ignored_auth"]
-# These change the membership, stop a node or flood its log. Only the walk sends them.
-DANGEROUS = "^(join|leave|recover|drain|setLogLevel)$"
+# These change the membership, stop a node, flood its log or make it call any address. Only the walk sends them.
+DANGEROUS = "^(join|leave|recover|drain|setLogLevel|setSink)$"
 EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
 CONFIG = """
 [admin]
@@ -142,6 +142,21 @@ class Contract:
             api.items(f"GET /{path}")
             api(f"GET /{path}/{{name}}", id=name)
             api(f"DELETE /{path}/{{name}}", 204, id=name)
+
+    def test_sinks(self):
+        api = self.api
+        # No payload has this field, so the message becomes a dead letter. The test is refused by the node itself.
+        http = {"url": f"{api.url}/none", "template": "{{ json.none }}"}
+        for status in (201, 200):
+            api("POST /sinks", status, body={"name": "hook", "topics": ["sunk"], "http": http})
+        api("POST /publish", body={"topic": "sunk", "payload": "1", "qos": 1})
+        api.items("GET /sinks")
+        api.items("GET /sinks/{name}/dead", id="hook")
+        api("GET /sinks/{name}", id="hook")
+        api("POST /sinks/{name}/test", id="hook")
+        api("POST /sinks/{name}/dead", 202, id="hook")
+        api("DELETE /sinks/{name}/dead", 204, id="hook")
+        api("DELETE /sinks/{name}", 204, id="hook")
 
     def test_errors_of_the_framework_are_problem_documents(self):
         json_type = {"Content-Type": "application/json"}

@@ -11,7 +11,7 @@ KEEP_ALIVE = (3600).to_bytes(2, "big")
 
 
 def text(value):
-    return len(value).to_bytes(2, "big") + value.encode()
+    return len(value.encode()).to_bytes(2, "big") + value.encode()
 
 
 def packet(first, body):

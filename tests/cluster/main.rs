@@ -21,5 +21,6 @@ mod otlp;
 mod resources;
 mod routing;
 mod sessions;
+mod sinks;
 mod sparkplug;
 mod upgrade;

@@ -106,7 +106,7 @@ class LoginServices(http.server.BaseHTTPRequestHandler):
 
 
 def configure(processes, flotte):
-    """Writes flotte.toml. It turns on every feature that has metrics of its own."""
+    """Writes flotte.toml and sink.json. They turn on every feature that has metrics of its own."""
     directory = processes.directory
     tls = processes.run(flotte, "config", "dev-certs", ".").replace("127.0.0.1:8883", "127.0.0.1:0")
     (directory / "index").touch()
@@ -116,6 +116,9 @@ def configure(processes, flotte):
     processes.run(flotte, "passwd", "passwords", USER, text=PASSWORD)
     services = http.server.ThreadingHTTPServer(("127.0.0.1", 0), LoginServices)
     threading.Thread(target=services.serve_forever, daemon=True).start()
+    # The services accept every POST.
+    sink = {"topics": ["#"], "http": {"url": f"http://127.0.0.1:{services.server_port}/sink"}}
+    (directory / "sink.json").write_text(json.dumps(sink))
     (directory / "flotte.toml").write_text(f"""{tls}tls.crl = "crl.pem"
 
 [auth]

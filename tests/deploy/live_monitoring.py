@@ -85,6 +85,7 @@ def start(processes, flotte, prometheus_binary):
     other = live_cluster.start_cluster(processes, flotte, "other", 1)
     prometheus = Prometheus(processes, prometheus_binary, monitoring_files.RULES, {"": busy, "other": other})
     wait_for(lambda: wrong_numbers(prometheus, "", {"Nodes serving": 3, "Nodes down": 0, "Leaderless groups": 0}))
+    processes.run(flotte, "ctl", "--data-dir=busy-0", "sinks", "set", "hook", "--file=sink.json")
     live_cluster.start_clients(processes, flotte, busy)
     return prometheus
 

@@ -2,7 +2,7 @@
 //! and the recorded history is checked. A failure prints the seed, the steps so far, violations with their events, and the path
 //! of the history. `flotte verify` runs in parallel; its clients have durable sessions and change nodes. A second kind of run, in
 //! `durable`, breaks several nodes at once and checks durable sessions. A third, in `bridge`, breaks a bridge.
-//! A fourth, in `fleet`, judges revocations and presence events.
+//! A fourth, in `fleet`, judges revocations, presence events and a sink.
 //!
 //! `FLOTTE_TEST_SEED` sets the first seed. `FLOTTE_FAULTS_MINUTES` sets the duration of the ignored long test, which also
 //! changes the membership and has runs with seven and nine nodes. `FLOTTE_FAULTS_RUN` restricts that test to one kind of run.

@@ -20,6 +20,7 @@ pub mod release;
 pub mod retries;
 pub mod run;
 pub mod secret;
+pub mod service;
 mod shared;
 pub mod skip;
 pub mod tls;

@@ -34,7 +34,7 @@ stage_build() {
 stage_tools() {
     local stage
     provide "${fault_tools[@]}" openssl xz mbedtls/ssl.h
-    for stage in page api tutorial interop; do
+    for stage in page api tutorial sinks interop; do
         FLOTTE_BIN=none FLOTTE_SKIPS=/dev/null "tests/$stage/run" --prepare || true
     done
 }
@@ -123,6 +123,12 @@ stage_page() {
 stage_tutorial() {
     build_node
     tests/tutorial/run
+}
+
+# Sinks against PostgreSQL, PgBouncer and a mock of Kafka.
+stage_sinks() {
+    build_node
+    tests/sinks/run
 }
 
 stage_chart() {

@@ -3,10 +3,11 @@
 Usage: tutorial.py PAGE FLOTTE VENV NODE_MODULES
 
 A `python` or `js` block is saved under the name in its first line. In a `console` block, a line that begins with `$ ` is a
-command, and the lines below it are its output, where `...` stands for any text. VENV and NODE_MODULES hold what the `sh`
-blocks install.
+command, and the lines below it are its output, where `...` stands for any text. Lines that are indented by four spaces
+continue a command. VENV and NODE_MODULES hold what the `sh` blocks install.
 """
 
+import contextlib
 import os
 import random
 import re
@@ -36,15 +37,29 @@ class Reader:
         self.folder = folder
         self.dev: subprocess.Popen[bytes] | None = None
         self.ports: dict[str, str] = {}
+        # Commands that begin like this are repeated until their output matches.
+        self.repeated: tuple[str, ...] = ()
         self.first_pid = ""
         self.killed: list[str] = []
         self.environment = node_logs.environment()
         self.environment |= {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}", "TMPDIR": str(folder)}
         self.environment["FLOTTE_CLUSTER__NODE_DOWN_AFTER_MS"] = str(DOWN_AFTER_MS)
 
+    def follow(self, page: Path) -> Iterator[bool]:
+        """Yields whether each command works. Stops at a failure, because each step builds on the one before."""
+        for command, shown in commands(page.read_text(encoding="utf-8"), self.folder):
+            deadline = time.monotonic() + TIMEOUT_S
+            while (problem := self.problem(command, shown)) and command.startswith(self.repeated) and time.monotonic() < deadline:
+                time.sleep(0.2)
+            title = command.splitlines()[0]
+            print(f"FAIL {title}: {problem}" if problem else f"ok     {title}", flush=True)
+            yield not problem
+            if problem:
+                return
+
     def problem(self, command: str, shown: str) -> str | None:
         """Runs a command of the page. Returns how its result differs from the page, if it does."""
-        code, output = self.start_cluster() if command == "flotte dev" else self.run(command)
+        code, output = self.start_cluster(command) if command.endswith("flotte dev") else self.run(command)
         if code != 0:
             return f"exit code {code}: {output}"
         if command == "kill -9 PID":
@@ -53,16 +68,16 @@ class Reader:
             return f"the output differs from the page, which shows:\n{shown}\nthe command printed:\n{output}"
         return None
 
-    def start_cluster(self) -> tuple[int, str]:
+    def start_cluster(self, command: str) -> tuple[int, str]:
         """Replaces the cluster. Returns the output up to the end of the list of nodes."""
         self.stop_cluster()
         first = dict(zip(PORT_FLAGS, free_ports(), strict=False))
-        self.ports = {str(port + offset): str(first[flag] + offset) for flag, port in PORT_FLAGS.items() for offset in NODE_OFFSETS}
+        self.ports |= {str(port + offset): str(first[flag] + offset) for flag, port in PORT_FLAGS.items() for offset in NODE_OFFSETS}
         self.environment["FLOTTE_URL"] = f"http://127.0.0.1:{first['--admin-port']}"
         log = self.folder / "dev.log"
         with log.open("wb") as file:
-            command = ["flotte", "dev", *(f"{flag}={port}" for flag, port in first.items())]
-            self.dev = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=file, stderr=file)
+            shell = ["bash", "-c", " ".join(["exec env", command, *(f"{flag}={port}" for flag, port in first.items())])]
+            self.dev = subprocess.Popen(shell, cwd=self.folder, env=self.environment, stdout=file, stderr=file)
         deadline = time.monotonic() + TIMEOUT_S
         while self.dev.poll() is None and time.monotonic() < deadline:
             if ready := re.search(r"nodes are ready:\n.* pid (\d+)\n(?:.+\n)+(?=\n)", output := log.read_text()):
@@ -130,35 +145,32 @@ def commands(page: str, folder: Path) -> Iterator[tuple[str, str]]:
         if language in ("python", "js"):
             (folder / block.split()[1]).write_text(block)
         elif language == "console":
-            yield from re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, flags=re.MULTILINE)
+            yield from re.findall(r"^\$ (.*(?:\n {4}.*)*)\n((?:(?!\$ ).*\n)*)", block, flags=re.MULTILINE)
+
+
+@contextlib.contextmanager
+def reading(links: dict[str, Path]) -> Iterator[Reader]:
+    """A reader in a temporary folder with these symbolic links."""
+    with tempfile.TemporaryDirectory(prefix="flotte-tutorial-") as name:
+        folder = Path(name)
+        (folder / "bin").mkdir()
+        for link, target in links.items():
+            (folder / link).symlink_to(target)
+        reader = Reader(folder)
+        try:
+            yield reader
+        finally:
+            reader.stop_cluster()
 
 
 def main() -> int:
     page, flotte, venv, node_modules = (Path(argument).absolute() for argument in sys.argv[1:])
-    passed = failed = 0
     # Unwind at SIGTERM, so that the cluster stops.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="flotte-tutorial-") as name:
-        folder = Path(name)
-        (folder / "bin").mkdir()
-        for link, target in (("bin/flotte", flotte), ("venv", venv), ("node_modules", node_modules)):
-            (folder / link).symlink_to(target)
-        reader = Reader(folder)
-        try:
-            for command, shown in commands(page.read_text(encoding="utf-8"), folder):
-                if problem := reader.problem(command, shown):
-                    # Each step builds on the one before.
-                    print(f"FAIL {command}: {problem}")
-                    failed = 1
-                    break
-                print(f"ok     {command}", flush=True)
-                passed += 1
-        finally:
-            reader.stop_cluster()
-    if node_logs.report():
-        passed += 1
-    else:
-        failed += 1
+    with reading({"bin/flotte": flotte, "venv": venv, "node_modules": node_modules}) as reader:
+        results = list(reader.follow(page))
+    results.append(node_logs.report())
+    passed, failed = results.count(True), results.count(False)
     print(f"tutorial: {passed} passed, {failed} failed")
     # The last step alone proves nothing.
     return 0 if passed > 1 and not failed else 1

@@ -12,14 +12,14 @@ use crate::endpoints::cluster::{
 };
 use crate::endpoints::messages::{device_topics, publish, retained_levels, topics};
 use crate::endpoints::users::{self, roles};
-use crate::endpoints::{me, monitoring, openapi, sparkplug, why};
+use crate::endpoints::{me, monitoring, openapi, sinks, sparkplug, why};
 use crate::problem;
 use crate::server::routing::Routes;
 use crate::server::{escape, page};
 
 /// All routes. The gate decides who may use them.
 pub(crate) fn all() -> Router<Context> {
-    let buffered = activity(messages(users(clients(cluster(Routes::default())))))
+    let buffered = activity(messages(users(clients(sinks(cluster(Routes::default()))))))
         .get("/me", me::me)
         .get("/openapi.json", openapi::serve);
     // Escaping needs the whole answer, and these are streams.
@@ -95,6 +95,18 @@ fn users(routes: Routes) -> Routes {
         .post("/roles", roles::set)
         .get("/roles/{name}", roles::show)
         .delete("/roles/{name}", roles::remove)
+}
+
+fn sinks(routes: Routes) -> Routes {
+    routes
+        .get("/sinks", sinks::list)
+        .post("/sinks", sinks::change::set)
+        .get("/sinks/{name}", sinks::show)
+        .delete("/sinks/{name}", sinks::change::remove)
+        .post("/sinks/{name}/test", sinks::test)
+        .get("/sinks/{name}/dead", sinks::dead::list)
+        .post("/sinks/{name}/dead", sinks::dead::resend)
+        .delete("/sinks/{name}/dead", sinks::dead::discard)
 }
 
 fn messages(routes: Routes) -> Routes {

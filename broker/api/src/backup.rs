@@ -35,6 +35,9 @@ pub struct Backup {
     /// Their roles.
     #[serde(default)]
     pub roles: u64,
+    /// A restore pauses them.
+    #[serde(default)]
+    pub sinks: u64,
     /// The patterns of device topics that its cluster had.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_topics: Vec<String>,
@@ -108,6 +111,7 @@ impl From<&Contents> for Backup {
             bans: contents.bans,
             users: contents.users,
             roles: contents.roles,
+            sinks: contents.sinks,
             device_topics: contents.device_topics.clone(),
         }
     }

@@ -18,6 +18,7 @@ pub mod publish;
 pub mod recovery;
 pub mod retained;
 pub mod sessions;
+pub mod sinks;
 pub mod sparkplug;
 pub mod status;
 pub mod subscriptions;

@@ -1,5 +1,8 @@
 //! The types of `/api/v1/retained`.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use flotte_mqtt::property::{Context, Properties};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +44,25 @@ pub struct MessageProperties {
     pub correlation_data_base64: Option<String>,
     /// In their order.
     pub user_properties: Vec<UserProperty>,
+}
+
+impl MessageProperties {
+    /// Reads the properties of a PUBLISH. Returns `None` if it has none of these.
+    pub fn decode(encoded: &[u8]) -> Option<Self> {
+        let all = Properties::decode(&mut encoded.to_vec().into(), Context::Publish).ok()?;
+        let pairs = all.user().map(|pair| UserProperty {
+            name: pair.name.to_string(),
+            value: pair.value.to_string(),
+        });
+        let shown = Self {
+            content_type: all.content_type().map(ToString::to_string),
+            is_utf8: all.payload_format() == Some(1),
+            response_topic: all.response_topic().map(ToString::to_string),
+            correlation_data_base64: all.correlation_data().map(|data| STANDARD.encode(data)),
+            user_properties: pairs.collect(),
+        };
+        (shown != Self::default()).then_some(shown)
+    }
 }
 
 /// One branch in the tree of retained messages.

@@ -21,7 +21,7 @@ pub use load::reference::reference;
 pub use load::section::{Effective, Reload};
 pub use sections::{
     acl, admin, auth, bridge, cluster, durability, limits, listener, log, metrics, mqtt, node,
-    otlp, retained, session, shared, sn, sparkplug, sys,
+    otlp, retained, session, shared, sinks, sn, sparkplug, sys,
 };
 pub use validate::limits::{Capacity, limit_warnings};
 pub use values::address::Address;
@@ -98,6 +98,7 @@ config! {
     otlp,
     log,
     sys,
+    sinks,
     sparkplug,
 }
 

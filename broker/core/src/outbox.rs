@@ -212,5 +212,9 @@ fn outgoing(entry: OutboxEntry, key: OutboxKey) -> Option<Outgoing> {
         routing: None,
         dedup_key: Some(key),
         origin: None,
+        user: stored
+            .user
+            .or(stored.author.and_then(|author| author.user))
+            .map(Into::into),
     })
 }

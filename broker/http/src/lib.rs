@@ -1,4 +1,4 @@
-//! The HTTP client of Flotte. A node calls services for logins, keys and traces with it, and the commands call a node or Kubernetes.
+//! The HTTP client of Flotte. A node calls services for logins, keys, traces and sinks with it, and the commands call a node or Kubernetes.
 //! It follows no redirect and repeats no request that was sent. Callers limit the time of a request and the size of its answer.
 
 pub mod blocking;
@@ -6,6 +6,7 @@ mod connector;
 mod dialer;
 mod headers;
 mod proxies;
+mod retry_after;
 
 use std::error::Error;
 use std::io;
@@ -22,6 +23,7 @@ pub use dialer::Proxied;
 pub use headers::read_headers;
 pub use hyper::body::Incoming;
 pub use hyper_util::client::legacy::ResponseFuture;
+pub use retry_after::retry_after;
 
 /// The default of the header `User-Agent`.
 pub const USER_AGENT: &str = concat!("flotte/", env!("CARGO_PKG_VERSION"));

@@ -211,7 +211,7 @@ fn check_http(head: &Parts) -> Result<(), Failure> {
         200..=299 if is_page => Err(Failure::lasting("the answer is a web page".into())),
         200..=299 => Ok(()),
         429 | 502..=504 => {
-            let asked = retry_delay::of_http(&head.headers, SystemTime::now());
+            let asked = flotte_http::retry_after(&head.headers, SystemTime::now());
             let retry = Retry::After(asked.unwrap_or_default());
             Err(Failure { why, retry })
         }

@@ -175,6 +175,7 @@ async fn serve(
         reloader,
         recorder,
         vitals,
+        sink_outages: start_sinks(&shared),
         open: open.clone(),
         controls: controls.clone(),
     };
@@ -205,6 +206,20 @@ fn watch_configuration(config: &Config, reloader: &Arc<Reloader>, hangup: Signal
         tokio::spawn(Arc::clone(reloader).watch());
     }
     tokio::spawn(reload_at(hangup, Arc::clone(reloader)));
+}
+
+fn start_sinks(shared: &Shared) -> Arc<flotte_sink::Outages> {
+    let (outages, secrets) = (
+        Arc::default(),
+        flotte_sink::Secrets(shared.config.sinks.secrets_dir.clone()),
+    );
+    tokio::spawn(flotte_sink::run(
+        shared.cluster().clone(),
+        Arc::clone(&outages),
+        secrets,
+        runtime::threads_for(cores()),
+    ));
+    outages
 }
 
 /// Spawns the node's background tasks.

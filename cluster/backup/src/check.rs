@@ -2,6 +2,7 @@
 //! verified gives no void command. A changed rule needs a new feature level.
 
 use bytes::Bytes;
+use flotte_cluster_sinks::Sink;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
@@ -38,6 +39,7 @@ pub fn record(record: &Record) -> Checked {
         ),
         Record::Role(role) => flotte_cluster_users::check::role(role),
         Record::User(user) => flotte_cluster_users::check::user(user),
+        Record::Sink(one) => Sink::new(one.clone()).map(drop),
         Record::Part(part) => require(!part.is_empty(), "a part of a message"),
         Record::End(_) | Record::Failed(_) => Ok(()),
     }
@@ -52,6 +54,7 @@ pub fn command(restore: &Restore) -> Checked {
         Some(Command::Session(one)) => session(one),
         Some(Command::Share(one)) => share(one),
         Some(Command::Queued(one)) => queued(one),
+        Some(Command::Sink(one)) => Sink::new(one.clone()).map(drop),
         None => Err("Restore without a command".into()),
     }
 }

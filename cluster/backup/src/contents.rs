@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
+use flotte_cluster_sinks::LaneId;
 use flotte_mqtt::topic::DeviceTopics;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupQueueSize, BackupShare};
@@ -33,6 +34,7 @@ pub struct Contents {
     pub bans: u64,
     pub users: u64,
     pub roles: u64,
+    pub sinks: u64,
     /// The topics, properties and payloads of all retained messages.
     pub retained_bytes: u64,
     /// The number and the bytes of the retained messages that each group would store: see [`Verifier::for_groups`].
@@ -145,6 +147,8 @@ impl Verifier {
                 *sum = (sum.0 + 1, sum.1 + bytes);
                 all.retained_payload_max = all.retained_payload_max.max(payload);
             }
+            // The limits of sessions do not apply to it.
+            Record::Session(one) if LaneId::fits(&one.client) => {}
             Record::Session(one) => {
                 all.subscriptions += one.subscriptions.len() as u64;
                 if !one.continued {
@@ -164,6 +168,7 @@ impl Verifier {
                 all.items.queued += one.copies.iter().filter(|copy| !copy.done).count() as u64;
             }
             Record::Ban(_) => all.bans += 1,
+            Record::Sink(_) => all.sinks += 1,
             Record::Role(_) => all.roles += 1,
             Record::User(_) => all.users += 1,
             Record::Part(_) | Record::End(_) | Record::Failed(_) => {}

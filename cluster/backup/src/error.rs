@@ -61,6 +61,14 @@ pub enum Error {
     /// The cluster does not take the users and roles of the backup.
     #[error("the users cannot be restored: {0}")]
     Users(String),
+    /// The cluster has sinks of its own.
+    #[error(
+        "the cluster is not empty: it has sinks. Remove them with `flotte ctl sinks remove`; the backup brings its own"
+    )]
+    HasSinks,
+    /// The backup has sinks, which some member does not know.
+    #[error("the sinks of the backup need feature level 10: upgrade all nodes first")]
+    EarlySinks,
     /// This node's disk is full, or a group has no majority with room.
     #[error("the disk of this node is full, or those of a group are: make room, then try again")]
     DiskFull,

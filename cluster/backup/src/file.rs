@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::check;
 
-/// The highest format version. It adds bans, roles and users, which an older reader must not ignore.
+/// The highest format version. It adds bans, roles, users and sinks, which an older reader must not ignore.
 const FORMAT: u32 = 2;
 const MAGIC: &[u8] = b"flotte backup\n";
 /// Records are far smaller. A record of this size still fits into a log entry.
@@ -61,7 +61,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Begins a file that will hold this many bans, roles and users. Without any, it has format version 1, which all releases read.
+    /// Begins a file that will hold this many bans, roles, users and sinks. Without any, it has format version 1, which all releases read.
     pub fn new(newer_records: usize) -> Self {
         let (mut sum, mut out) = (Hasher::new(), BytesMut::from(MAGIC));
         out.put_u32_le(if newer_records == 0 { 1 } else { FORMAT });
@@ -199,7 +199,8 @@ impl Next {
     fn after(self, record: &Record) -> Option<Next> {
         let parts_bytes = match (self, record) {
             (Next::Record, Record::End(_)) => return Some(Next::Nothing),
-            (Next::Head, Record::Head(_)) | (Next::Users, Record::Role(_) | Record::User(_)) => {
+            (Next::Head, Record::Head(_))
+            | (Next::Users, Record::Role(_) | Record::User(_) | Record::Sink(_)) => {
                 return Some(Next::Users);
             }
             (Next::Users, _) => return Next::Record.after(record),

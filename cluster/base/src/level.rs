@@ -106,6 +106,9 @@ impl FeatureLevel {
     /// Session groups record when clients connect, and keep presence events.
     pub const PRESENCE: FeatureLevel = FeatureLevel(10);
 
+    /// The meta group holds sinks, and the session groups hold their lanes.
+    pub const SINKS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

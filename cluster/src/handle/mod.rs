@@ -21,6 +21,7 @@ mod session_publishes;
 mod sessions;
 mod share_lane;
 mod shares;
+mod sinks;
 mod stored;
 mod subscribed;
 mod users;
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 
 pub use arrivals::Survey;
 pub use backlogs::{BacklogBudget, GroupCopies};
+use bytes::Bytes;
 pub use clients::Opened;
 pub use devices::{AddPatternError, MetaLoad, RetainedBounds};
 pub use enqueuing::Patience;
@@ -42,8 +44,8 @@ pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::client_topics::{summary_contains, topic_hash};
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, EndedBacklog, Expiry, NEVER_S, OrderedTopics, OutboxEntry, QueueOwner,
-    QueueWatcher, QueuedCopy, ShareQueue, WIDE_WINDOW_MIN, slot_of_publisher,
+    Backlog, Counts, EndedBacklog, Expiry, LaneView, NEVER_S, OrderedTopics, OutboxEntry,
+    QueueOwner, QueueWatcher, QueuedCopy, ShareQueue, Stored, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
@@ -63,7 +65,7 @@ pub use flotte_cluster_store::StoreError;
 pub use flotte_cluster_store::recovery::{OldData, is_recovery_ordered};
 use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicName};
 use flotte_mqtt::{ClientId, QoS};
-use flotte_proto::{Forward, Retain, retain_reply};
+use flotte_proto::{Forward, Retain, meta_command, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
 pub use publishes::{PublishAttempt, StoredPublish};
@@ -71,6 +73,7 @@ pub use quota_use::QuotaUse;
 pub use sessions::DurableSession;
 pub use share_lane::LaneId;
 pub use shares::ShareMembership;
+pub use sinks::SinkLane;
 use smallvec::SmallVec;
 pub use stored::StoredClient;
 pub use subscribed::Subscribed;
@@ -465,6 +468,15 @@ impl Cluster {
     /// Waits for a fatal error, such as a storage failure or an unsupported log entry. The process must then exit.
     pub async fn fatal(&self) -> FatalError {
         self.node.host.fatal.raised().await
+    }
+
+    /// Commits a command, and returns its reply when every node that is Up has applied it.
+    async fn commit_everywhere(&self, command: meta_command::Command) -> Result<Bytes, Refused> {
+        let proposed = self.incarnation()?.proposers.meta(command);
+        let committed = tokio::time::timeout(self.barrier_max(), proposed).await;
+        let (index, reply) = committed.map_err(|_| Refused::TimedOut)??;
+        self.barrier(index).await?;
+        Ok(reply)
     }
 
     fn incarnation(&self) -> Result<Arc<Incarnation>, Refused> {

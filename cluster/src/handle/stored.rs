@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_sinks::LaneId;
 use flotte_cluster_state::group::{Client, GroupState};
 use flotte_cluster_state::state_time::StateTime;
 use flotte_proto::{QueueLimits, QueueSummary};
@@ -56,7 +57,9 @@ impl Cluster {
                 }
                 let mut clients = state.clients_from(&start);
                 let flow = (clients.by_ref().take(BATCH))
-                    .filter(|(_, one)| one.offline_since_ms.is_some() && one.session.is_some())
+                    .filter(|(id, one)| {
+                        one.offline_since_ms.is_some() && one.session.is_some() && !LaneId::fits(id)
+                    })
                     .try_for_each(|(id, client)| {
                         visit(&StoredClient {
                             state,

@@ -40,10 +40,7 @@ impl Cluster {
             change: Some(change),
             only_new: false,
         });
-        let proposed = self.incarnation()?.proposers.meta(command);
-        let committed = tokio::time::timeout(self.barrier_max(), proposed).await;
-        let (index, reply) = committed.map_err(|_| Refused::TimedOut)??;
-        self.barrier(index).await?;
+        let reply = self.commit_everywhere(command).await?;
         UsersReply::decode(reply).map_err(|_| Refused::NotServing)
     }
 }

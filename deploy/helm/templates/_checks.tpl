@@ -30,6 +30,12 @@
 {{- include "flotte.checkListeners" . }}
 {{- include "flotte.checkGateways" . }}
 
+{{- range $sink, $settings := ($values.sinks).declared }}
+  {{- if ne (len (pick $settings "http" "postgres" "kafka")) 1 }}
+    {{- fail (printf "sinks.declared.%s needs exactly one of http, postgres and kafka" $sink) }}
+  {{- end }}
+{{- end }}
+
 {{- if and (not $values.nodeTls.enabled) (not $values.networkPolicy.enabled) (not $values.nodeTls.allowPlain) }}
   {{- fail "nodeTls.enabled and networkPolicy.enabled are both false, so every pod could act as a node: enable one, or confirm it with nodeTls.allowPlain" }}
 {{- end }}
@@ -68,7 +74,8 @@
   "cluster.join" "replicas" "cluster.bootstrap_expect" "replicas" "cluster.founders" "replicas"
   "cluster.insecure" "nodeTls" "cluster.tls" "nodeTls"
   "admin.bind" "bindAddress" "admin.tls" "admin.tls" "auth.allow_anonymous" "auth.allowAnonymous" }}
-{{- range $volume, $owned := dict "passwords" (list "auth.password-file" "auth") "rules" (list "acl.file" "acl") "tokens" (list "admin.tokens_file" "admin.tokens") }}
+{{- range $volume, $owned := dict "passwords" (list "auth.password-file" "auth") "rules" (list "acl.file" "acl") "tokens" (list "admin.tokens_file" "admin.tokens")
+  "sinks" (list "sinks.secrets_dir" "sinks.existingSecret") }}
   {{- if hasKey $plan.secrets $volume }}
     {{- $_ := set $owners (first $owned) (last $owned) }}
   {{- end }}

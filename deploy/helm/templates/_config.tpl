@@ -54,6 +54,9 @@
 {{- if $plan.secrets.tokens }}
   {{- $_ = set $admin "tokens_file" (printf "/etc/flotte/tokens/%s" $values.admin.tokens.key) }}
 {{- end }}
+{{- if $plan.secrets.sinks }}
+  {{- $_ = set $own "sinks" (dict "secrets_dir" "/etc/flotte/sinks") }}
+{{- end }}
 {{- if hasKey $plan.secrets "admin-tls" }}
   {{- $_ = set $own "admin.tls" (dict "cert" "/etc/flotte/admin-tls/tls.crt" "key" "/etc/flotte/admin-tls/tls.key") }}
 {{- end }}

@@ -21,6 +21,11 @@
 node.{{ include "flotte.name" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{/* Takes (list NAME SETTINGS). A pod sees a changed ConfigMap late, so the hash keeps the hook from applying former settings. */}}
+{{- define "flotte.sinkFile" -}}
+sink-{{ toJson . | sha256sum | trunc 16 }}.json
+{{- end }}
+
 {{- define "flotte.selector" -}}
 app.kubernetes.io/name: flotte
 {{- if .Values.instanceLabel }}

@@ -105,6 +105,10 @@ What follows from the values, as JSON. Every template reads it, so each one also
   {{- end }}
 {{- end }}
 
+{{- with ($values.sinks).existingSecret }}
+  {{- $_ := set $secrets "sinks" . }}
+{{- end }}
+
 {{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
 {{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
 

@@ -5,6 +5,9 @@ metadata:
 data:
   flotte.toml: |
     {{- include "flotte.config" (list . .Values.replicas) | nindent 4 }}
+  {{- range $sink, $settings := (.Values.sinks).declared }}
+  {{ include "flotte.sinkFile" (list $sink $settings) }}: {{ toRawJson $settings | quote }}
+  {{- end }}
 {{- with .Values.auth.users }}
 ---
 apiVersion: v1

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use serde_json::json;
 
 use super::issuer::{SECRET, token};
-use super::service::{Reply, Service, ok};
 use super::*;
 use crate::access::acl::{HASH, PASSWORD, ask};
+use flotte_tests::service::{Reply, Service, ok};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 

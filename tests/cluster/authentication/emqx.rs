@@ -4,9 +4,9 @@ use flotte_tests::block_on;
 use serde_json::json;
 
 use super::issuer::{SECRET, token};
-use super::service::{Reply, Service};
 use super::*;
 use crate::access::acl::ask;
+use flotte_tests::service::{Reply, Service};
 
 /// The code of CONNACK if it refuses. Otherwise that of a SUBSCRIBE to `of/ann` at QoS 1.
 async fn outcome(node: &Broker, packet: Connect) -> u8 {

@@ -8,11 +8,11 @@ use futures::future::join_all;
 use serde_json::json;
 
 use super::issuer::{now_s, token};
-use super::service::{Reply, Service, ok};
 use super::*;
 use crate::access::acl::{ask, reload};
 use crate::common::ctl;
 use crate::listeners::proxies::{dial, v2};
+use flotte_tests::service::{Reply, Service, ok};
 
 fn allow() -> Reply {
     ok(json!({"result": "allow"}))

@@ -4,9 +4,9 @@ use flotte_tests::{Authority, block_on};
 use serde_json::json;
 
 use super::issuer::{Key, SECRET};
-use super::service::{Reply, Service, ok};
 use super::*;
 use crate::access::acl::{HASH, reload};
+use flotte_tests::service::{Reply, Service, ok};
 
 fn tries(node: &Broker, key: &Key, kid: &str) -> u8 {
     block_on(code(node, login("any", &key.token("EdDSA", kid))))

@@ -10,7 +10,6 @@ mod jwt;
 mod own_rules;
 mod proxies;
 mod renewal;
-mod service;
 mod shared_logins;
 mod users;
 

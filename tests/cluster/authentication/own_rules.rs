@@ -5,10 +5,10 @@ use flotte_tests::{Cluster, block_on, puback, publish, will};
 use serde_json::{Value, json};
 
 use super::issuer::{SECRET, token};
-use super::service::{Service, ok};
 use super::*;
 use crate::access::acl::{ask, denied, reload};
 use crate::common::{ctl, durable};
+use flotte_tests::service::{Service, ok};
 
 /// Makes a password that gives its client these rules.
 type Source = fn(Value) -> String;

@@ -10,8 +10,8 @@ use flotte_tests::{Authority, block_on};
 use serde_json::json;
 
 use super::issuer::Key;
-use super::service::{Service, ok};
 use super::*;
+use flotte_tests::service::{Service, ok};
 
 /// The user `ann` with the password `secret`.
 const CREDENTIALS: &str = "authorization: basic yw5uonnly3jlda==";

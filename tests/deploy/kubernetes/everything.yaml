@@ -45,6 +45,10 @@ admin:
 extraConfig: |
   [cluster]
   voters = 5
+sinks:
+  existingSecret: sinks
+  declared:
+    hook: {topics: ["#"], queue_max_bytes: 8589934592, http: {url: "https://in.example/?a&b", template: "{{ topic }} \"$$\"\n"}}
 extraSecrets: [keys.example]
 extraVolumes: [{name: scratch, emptyDir: {}}]
 extraVolumeMounts: [{name: scratch, mountPath: /scratch}]

@@ -6,6 +6,7 @@
 - [replicas, {replicas: 65}]
 - [replicas, {replicas: three}]
 - [replicas, {replicas: null}]
+- [batchWaitMs, {sinks: {declared: {a: {topics: [a], http: {url: a}, batchWaitMs: 1}}}}]
 - [image.repository, {image: {repository: "flotte:latest"}}]
 - [image.tag, {image: {tag: 1.0}}]
 - [image.digest, {image: {digest: abc}}]
@@ -100,6 +101,9 @@
 - - set snService.type
   - {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true}}, loadBalancer: {enabled: true, listeners: [mqtt-sn]}}
 - [snService.sourceRanges, {listeners: {mqtt-sn: {enabled: true, allowAnonymous: true}}, snService: {sourceRanges: [10.0.0.0/8]}}]
+- [sinks.declared.a needs exactly one, {sinks: {declared: {a: {topics: [a]}}}}]
+- [sinks.declared.a needs exactly one, {sinks: {declared: {a: {topics: [a], http: {url: a}, postgres: {url: a}}}}}]
+- [sinks.existingSecret, {sinks: {existingSecret: a}, extraConfig: "sinks.secrets_dir = '/a'"}]
 
 # By templates/_toml.tpl
 - ["extraConfig: expected", {extraConfig: "[log]\nlevel: debug"}]

@@ -22,13 +22,15 @@ class Release:
         self.api = ApiServer(self.kubelet)
 
     def upgrade(self, values):
-        """`helm upgrade --install --wait`. Raises Failed if a hook fails; no object has changed then."""
+        """`helm upgrade --install --wait`. Raises Failed if a hook fails."""
         rendered = render(values)
-        self.run_hooks(rendered, "pre-upgrade" if SET in self.objects else "pre-install")
+        action = "upgrade" if SET in self.objects else "install"
+        self.run_hooks(rendered, f"pre-{action}")
         self.rendered = rendered
         self.objects.update({key: one for key, one in rendered.items() if not events(one)})
         self.kubelet.sync_volumes()
         self.reconcile()
+        self.run_hooks(rendered, f"post-{action}")
 
     def uninstall(self):
         self.run_hooks(self.rendered, "pre-delete")

@@ -47,6 +47,7 @@ VARIANTS = {
     "gateway": example("snService"),
     "bridge": example("[[bridge]]"),
     "fleet": example("device_topics"),
+    "sinks": example("declared:"),
 }
 RENDERED = {name: render(values) for name, values in VARIANTS.items()}
 
@@ -239,6 +240,24 @@ class Chart(unittest.TestCase):
         text = notes(VARIANTS["bridge"] | GATEWAY | risky)
         for warning in ("externalTrafficPolicy Cluster", "listeners.mqtt-sn has no encryption", "egress.rules is empty"):
             self.assertIn(warning, text)
+
+    def test_the_hook_for_sinks_cannot_read_former_settings_and_a_change_restarts_no_pod(self) -> None:
+        def file_name(objects: dict) -> str:
+            (container,) = objects["Job", "flotte-sinks"]["spec"]["template"]["spec"]["containers"]
+            return container["args"][-1].removeprefix("--set=hook=/etc/flotte/config/")
+
+        before, sinks = RENDERED["everything"], EVERYTHING["sinks"]
+        files, settings = before["ConfigMap", "flotte-config"]["data"], sinks["declared"]["hook"]
+        self.assertEqual(json.loads(files[file_name(before)], parse_float=str), settings)
+        after = render(EVERYTHING | {"sinks": sinks | {"declared": {"hook": settings | {"qos0": True}}}})
+        self.assertNotIn(file_name(after), files)
+        self.assertEqual(workload(after), workload(before))
+        self.assertIn(("NetworkPolicy", "flotte-sinks"), before)
+        self.assertIn("no sink reach", notes({"sinks": sinks, "networkPolicy": {"egress": {"enabled": True}}}))
+
+    def test_a_release_without_sinks_has_nothing_of_them(self) -> None:
+        for values in ({}, {"sinks": None}):
+            self.assertNotIn("sink", template(values))
 
     def test_clients_are_referred_to_the_service_unless_the_user_names_another_place(self):
         proxied = {"enabled": True, "proxyProtocol": {"enabled": True, "proxies": ["10.0.0.0/8"]}}

@@ -135,6 +135,25 @@ class Short(Case):
         self.assertRegex(release.pods["flotte-0"].log.read_text(), "403.*\n.*keeps its last zone")
         self.assertEqual(zone_after("podLabel"), "a")
 
+    def test_sinks_are_set_with_and_without_tokens_and_never_removed(self) -> None:
+        release, certs = self.release, certificates()
+        plain = {"topics": ["a/#"], "queue_max_bytes": 8 << 30, "http": {"url": f"http://{HOST}:9000"}}
+        release.upgrade({"replicas": 1, "sinks": {"declared": {"changed": plain, "kept": plain}}})
+        release.ctl("sinks", "pause", "changed")
+
+        run(FLOTTE, "token", "new", WORKDIR / "viewers", "ops", "--role", "viewer")
+        tokens = (WORKDIR / "viewers").read_text()
+        self.secret("admin", {"tls.crt": certs["server.pem"], "tls.key": certs["server.key"], "tokens": tokens})
+        self.secret("sinks", {"login": "Authorization: Token secret"})
+        admin = {"tokens": {"existingSecret": "admin"}, "tls": {"existingSecret": "admin"}}
+        files = {"broken": "missing", "changed": "login"}
+        declared = {name: plain | {"http": plain["http"] | {"headers_file": file}} for name, file in files.items()}
+        sinks = {"existingSecret": "sinks", "declared": declared, "timeoutSeconds": 10}
+        with self.assertRaisesRegex(Failed, "broken: .*headers_file"):
+            release.upgrade({"replicas": 1, "admin": admin, "sinks": sinks})
+        found = {one["name"]: (one["paused"], one["http"].get("headers_file")) for one in release.ctl("sinks")["items"]}
+        self.assertEqual(found, {"changed": (True, "login"), "kept": (False, None)})
+
     def test_a_birth_from_mqtt_sn_is_stored_and_crosses_a_bridge_whose_files_are_in_a_secret(self):
         release, certs, workdir = self.release, certificates(HOST), WORKDIR / "remote"
         workdir.mkdir()

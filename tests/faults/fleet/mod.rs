@@ -1,8 +1,9 @@
-//! Devices come and go, and an operator adds and revokes users, while nodes fail. A durable subscriber and a shared queue must get
-//! the presence events of all connections in order, and the last event of each client must be true.
+//! Devices come and go, and an operator adds and revokes users, while nodes fail. A durable subscriber, a shared queue and a sink
+//! must get the presence events of all connections in order, and the last event of each client must be true.
 
 mod judge;
 mod operator;
+mod sink;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,8 +39,9 @@ struct World {
 #[derive(Default)]
 struct Record {
     clients: BTreeMap<String, Truth>,
-    /// What came for each filter, by client.
-    events: [BTreeMap<String, Vec<Event>>; FILTERS.len()],
+    /// What came for each filter and then for the sink, by client.
+    events: [BTreeMap<String, Vec<Event>>; FILTERS.len() + 1],
+    readings: sink::Readings,
 }
 
 pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
@@ -66,6 +68,11 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
         reader.client.subscribe(filter, 1).await;
         clients.spawn(read(Arc::clone(&world), reader, number));
     }
+    let admin = &arena.admin_ports()[0];
+    sink::add(&world, admin, seed).await;
+    for meter in 0..sink::METERS {
+        clients.spawn(sink::measure(Arc::clone(&world), meter));
+    }
     for number in 0..ROAMERS {
         clients.spawn(roam(Arc::clone(&world), number, seed));
     }
@@ -87,6 +94,9 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
     let began = Instant::now();
     while let Err(violation) = world.judge() {
         assert!(began.elapsed() < HEAL_LIMIT, "seed {seed}: {violation}");
+        admin
+            .post("/api/v1/sinks/all/dead", serde_json::json!({}))
+            .await;
         sleep(PAUSE).await;
     }
     assert!(clients.try_join_next().is_none(), "a client failed");
@@ -96,7 +106,10 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
             .entry(event.reason.clone().unwrap_or("connected".into()))
             .or_default() += 1;
     }
-    println!("seed {seed}: {revoked} revocations; events: {reasons:?}");
+    println!(
+        "seed {seed}: {revoked} revocations; events: {reasons:?}; {:?}",
+        world.judge()
+    );
     assert!(
         revoked > 0 && reasons.contains_key("node_down"),
         "too little was judged"
@@ -112,16 +125,16 @@ impl World {
         self.is_ending.load(Ordering::Relaxed)
     }
 
-    fn judge(&self) -> Result<(), String> {
+    fn judge(&self) -> Result<String, String> {
         let record = self.record();
-        for (filter, events) in FILTERS.iter().zip(&record.events) {
+        for (filter, events) in FILTERS.iter().chain(&["the sink"]).zip(&record.events) {
             for (id, truth) in &record.clients {
                 let events = events.get(id).map_or(&[][..], Vec::as_slice);
                 judge::check(truth, events)
                     .map_err(|why| format!("{filter}, client {id}: {why}"))?;
             }
         }
-        Ok(())
+        record.readings.judge()
     }
 
     /// Connects once, and records a success. The error has the code of the CONNACK, if one came.

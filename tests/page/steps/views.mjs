@@ -27,6 +27,7 @@ const VIEWS = [
     ["shares", {}, "$share/analytics/plant/+/vibration", "2 of 2 connected", "worker-1", "nobody connected"],
     ["listeners", {}, "devices", "20,000", /(199|200) days/],
     ["bridges", {}, "No bridges"],
+    ["sinks", {}, "All sinks"],
     ["nodes", {}, "n3", "leader", "restarted last", /\d+ checks passed/, "Session groups"],
     ["", {}, "3 of 3 nodes up", "archiver", "Time to deliver", "Free disk space"],
 ];

@@ -195,7 +195,8 @@ impl Trend {
         if let Some((_, limit)) = self.overflow {
             return Some((0, limit));
         }
-        let may_catch_up = queue.is_connected && fill(queue).0 < 0.8;
+        let is_of_sink = queue.is_lane && !queue.is_shared;
+        let may_catch_up = (queue.is_connected || is_of_sink) && fill(queue).0 < 0.8;
         let patience = if may_catch_up {
             BURST_MAX
         } else {

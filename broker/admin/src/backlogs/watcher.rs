@@ -358,7 +358,9 @@ fn problems(urgent: &[Urgent]) -> Vec<String> {
     let mut all = urgent
         .iter()
         .filter(|one| one.is_overflowing || needs_warning(one))
-        .filter(|one| !one.is_lane || named.insert(&one.backlog.name));
+        .filter(|one| {
+            !one.is_lane || named.insert(words::owner(&one.backlog.name, one.backlog.shared))
+        });
     let sentence = |one: &Urgent| {
         let words = if one.is_overflowing {
             words::overflows

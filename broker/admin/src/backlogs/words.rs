@@ -2,6 +2,7 @@
 
 use flotte_api::backlogs::BacklogLimit;
 use flotte_cluster::handle::EndedBacklog;
+use flotte_cluster::sinks::LaneId;
 use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_text::visible::cut;
 
@@ -12,6 +13,16 @@ pub(super) const WARN_S: u64 = 30 * 60;
 
 /// Names the owner of a queue.
 pub(super) fn owner(name: &str, is_shared: bool) -> String {
+    if let Some(LaneId { sink, number, .. }) = LaneId::parse(name.as_bytes()) {
+        return format!(
+            "{}sink `{sink}`",
+            if number.is_some() {
+                ""
+            } else {
+                "dead letters of "
+            }
+        );
+    }
     // Backticks are formatting in a sentence, so those of a client are escaped.
     let name = cut(name, NAME_CHARS_MAX).replace('`', "\\u{60}");
     let kind = if is_shared {
@@ -97,13 +108,25 @@ pub(super) fn has_ended(one: &EndedBacklog) -> String {
 }
 
 pub(super) fn limit_of(limit: BacklogLimit, whose: &str) -> String {
-    format!("`{}` for {whose}", key(limit))
+    // A sink has its own limits among its settings.
+    let is_own =
+        matches!(limit, BacklogLimit::Messages | BacklogLimit::Bytes) && whose.contains("sink `");
+    format!(
+        "`{}` for {whose}",
+        if is_own {
+            key(limit).trim_start_matches("session.")
+        } else {
+            key(limit)
+        }
+    )
 }
 
 /// Names the limit that binds, and says what to do.
 fn remedy(one: &Urgent) -> String {
     let queue = &one.backlog;
+    let is_of_sink = LaneId::fits(queue.name.as_bytes());
     let action = match (queue.shared, queue.connected) {
+        _ if is_of_sink => "See its target with `flotte ctl sinks`",
         (true, true) => "Add members",
         (true, false) => "No member is connected. Start one",
         (false, true) => "Speed the client up",
@@ -124,6 +147,11 @@ fn remedy(one: &Urgent) -> String {
     if !queue.shared && queue.name.starts_with("$bridge/") {
         return format!(
             "its own limit is {max} {unit}. See the remote broker with `flotte ctl bridges`, or raise `queue_max_{unit}` of the bridge"
+        );
+    }
+    if is_of_sink {
+        return format!(
+            "its own limit is {max} {unit} for each lane. {action}, or raise `queue_max_{unit}` of the sink"
         );
     }
     let each = if one.is_lane { " for each lane" } else { "" };

@@ -23,6 +23,7 @@ pub struct Context {
     pub reloader: Arc<Reloader>,
     pub recorder: PrometheusHandle,
     pub vitals: Arc<Vitals>,
+    pub sink_outages: Arc<flotte_sink::Outages>,
     /// Cancelled once all listeners accept clients.
     pub open: CancellationToken,
     pub controls: Controls,

@@ -38,3 +38,12 @@ pub(super) fn unconfirmed_because(status: StatusCode, why: &dyn Display) -> Resp
     let detail = format!("{why}, and the change may still take effect: repeat the request");
     problem(status, "Not confirmed", &detail)
 }
+
+pub(super) fn invalid(detail: &str) -> Response {
+    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
+}
+
+pub(super) fn unknown(kind: &str, name: &str) -> Response {
+    let detail = format!("there is no {kind} {name:?}: `flotte ctl {kind}s` lists all");
+    problem(StatusCode::NOT_FOUND, &format!("Unknown {kind}"), &detail)
+}

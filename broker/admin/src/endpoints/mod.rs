@@ -9,6 +9,7 @@ pub(crate) mod me;
 pub(crate) mod messages;
 pub(crate) mod monitoring;
 pub(crate) mod openapi;
+pub(crate) mod sinks;
 pub(crate) mod sparkplug;
 pub(crate) mod users;
 pub(crate) mod why;

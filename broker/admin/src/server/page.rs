@@ -81,6 +81,7 @@ static FILES: LazyLock<Vec<File>> = files![
     "views/receivers.js",
     "views/retained.js",
     "views/shares.js",
+    "views/sinks.js",
     "views/sign-in.js",
     "views/slow.js",
     "views/subscriptions.js",

@@ -11,7 +11,7 @@ const HEADINGS: [(&str, &str); 7] = [
     ("Access", "users roles bans acl"),
     (
         "Messages",
-        "publish retained receivers routes why trace traces bridges device-topics",
+        "publish retained receivers routes why trace traces sinks bridges device-topics",
     ),
     (
         "Nodes",

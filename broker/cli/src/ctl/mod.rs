@@ -11,12 +11,14 @@ mod device_topics;
 mod filters;
 pub mod help;
 mod http;
+mod objects;
 mod publish;
 mod retained;
 mod retained_tree;
 mod screen;
 mod sessions;
 mod show;
+mod sinks;
 mod sparkplug;
 mod table;
 mod top;
@@ -151,6 +153,11 @@ enum Command {
     Users {
         #[command(subcommand)]
         command: Option<users::UsersCommand>,
+    },
+    /// Send messages to an HTTP service, PostgreSQL or Kafka.
+    Sinks {
+        #[command(subcommand)]
+        command: Option<sinks::SinksCommand>,
     },
     /// The access rules that users share.
     Roles {
@@ -293,6 +300,7 @@ impl Arguments {
                 return device_topics::run(&api, self.json, command);
             }
             Command::Users { command } => return users::run(&api, self.json, command),
+            Command::Sinks { command } => return sinks::run(&api, self.json, command),
             Command::Roles { command } => return users::roles::run(&api, self.json, command),
             Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join {

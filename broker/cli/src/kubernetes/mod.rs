@@ -5,6 +5,7 @@ mod api;
 mod placement;
 mod rollout;
 mod scale;
+mod sinks;
 mod zone;
 
 use std::collections::BTreeMap;
@@ -50,6 +51,17 @@ pub enum Command {
         #[arg(long, value_name = "SECONDS")]
         timeout: u32,
     },
+    /// Create or change sinks through the node in a pod. Other sinks stay.
+    Sinks {
+        /// The name of the pod.
+        pod: String,
+        /// A sink, and the file with its settings in that pod. Can be repeated.
+        #[arg(long, value_name = "NAME=FILE", value_parser = sinks::name_and_file)]
+        set: Vec<(String, String)>,
+        /// How long to try.
+        #[arg(long, value_name = "SECONDS")]
+        timeout: u32,
+    },
     /// Write the zone of this pod's machine to a file for `serve --zone-file`. It holds `?` if the search fails.
     Zone {
         /// The name of a Service that lists this pod before it is ready.
@@ -83,6 +95,9 @@ impl Command {
                 let api = api()?;
                 placement::check(&api, &set)?;
                 scale::prepare(&api, &set, replicas, Duration::from_secs(timeout.into()))?;
+            }
+            Self::Sinks { pod, set, timeout } => {
+                sinks::set(&api()?, &pod, set, Duration::from_secs(timeout.into()))?;
             }
             Self::Zone {
                 service,

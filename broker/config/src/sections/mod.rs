@@ -19,6 +19,7 @@ mod queue_rule;
 pub mod retained;
 pub mod session;
 pub mod shared;
+pub mod sinks;
 pub mod sn;
 pub mod sparkplug;
 pub mod sys;

@@ -65,6 +65,7 @@ pub(super) fn checked(
         ended_index: 0,
         ended_ms: 0,
         epoch: 0,
+        user: None,
     };
     let bytes = will.topic.len() + will.properties.len() + will.payload.len();
     if bytes > shared.config.session.will_max_bytes.as_usize() {
@@ -95,11 +96,10 @@ pub(super) fn with_author(
     }
 }
 
-/// The author of a will that no rule can stop. It is needed only where users can be revoked.
+/// The author of a will that no rule can stop. It is needed where users can be revoked, and gives sinks the user name.
 pub(super) fn author_of_allowed(shared: &Shared, subject: &Subject) -> Option<MessageAuthor> {
-    let is_revocable =
-        shared.auth.has_cluster_users() && shared.cluster().feature_level() >= FeatureLevel::USERS;
-    is_revocable.then(|| MessageAuthor {
+    let is_needed = shared.auth.has_cluster_users() || subject.username.is_some();
+    (is_needed && shared.cluster().feature_level() >= FeatureLevel::USERS).then(|| MessageAuthor {
         is_allowed: true,
         ..author_of(subject)
     })

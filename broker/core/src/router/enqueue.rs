@@ -13,6 +13,7 @@ use flotte_otlp::Outcome;
 
 use super::completion::Completion;
 use super::matched::{Matched, MatchedShare};
+use super::sinks::Groups;
 use super::{Outgoing, Router};
 use crate::metrics::Count;
 use crate::session::now_ms;
@@ -44,7 +45,7 @@ impl Matched {
         let mut full = storing.filter(|group| is_full(*group));
         let owner = self.owner.map(|owner| owner.group);
         let is_deletion = message.retain && message.payload.is_empty();
-        // The owner's group occurs a second time if it also holds a shared queue for the message.
+        // The owner's group occurs a second time if it also holds a shared queue or a lane for the message.
         match (full.next(), full.next()) {
             (None, _) => DiskVerdict::Enough,
             // A deletion frees room in that group.
@@ -67,7 +68,11 @@ impl Matched {
             .shares
             .iter()
             .filter_map(move |one| one.queue_group(qos));
-        self.groups.iter().filter_map(takes).chain(shared)
+        self.groups
+            .iter()
+            .filter_map(takes)
+            .chain(shared)
+            .chain(self.lanes_for(qos).map(|one| one.group))
     }
 }
 
@@ -90,13 +95,16 @@ impl Router {
             && self.durability.ack_of(&message.topic) == Ack::Local
     }
 
-    /// Hands a message to the groups with matching durable sessions. Returns the group and size class of a full queue, if any.
+    /// Hands a message to the groups with matching durable sessions or sinks. Returns the group and size class of a full queue, if any.
     pub(super) fn enqueue_in_groups(
         &self,
         message: &Outgoing,
         matched: &Matched,
         ForGroups { completion, origin }: ForGroups<'_>,
     ) -> Option<(GroupId, SizeClass)> {
+        if matched.groups.is_empty() && matched.sinks.is_empty() {
+            return None;
+        }
         let is_reliable = message.route_qos() > QoS::AtMostOnce;
         let skipped = matched
             .owner
@@ -106,8 +114,10 @@ impl Router {
             .groups
             .iter()
             .filter(|(group, _)| Some(*group) != skipped);
-        let mut wanting = wanting.filter(|(_, wants_all)| is_reliable || *wants_all);
-        let first = wanting.next()?;
+        let wanting = wanting.filter(|(_, wants_all)| is_reliable || *wants_all);
+        let mut groups = Groups::from_iter(wanting.map(|(group, _)| (*group, None)));
+        matched.add_lanes(message, &mut groups);
+        groups.first()?;
         // A publisher whose own subscription has No Local does not hear "no subscribers".
         let is_in_doubt = matched.has_only_owner() && !matched.is_own;
         if let Some(completion) = completion.filter(|_| is_in_doubt) {
@@ -122,9 +132,10 @@ impl Router {
             origin,
             assembled: None,
             share: Bytes::new(),
+            sinks: None,
         };
         let mut full = None;
-        for (group, _) in std::iter::once(first).chain(wanting) {
+        for (group, sinks) in groups {
             let completion = completion.map(|completion| {
                 completion.add();
                 Arc::clone(completion)
@@ -132,8 +143,11 @@ impl Router {
             let progress = completion
                 .clone()
                 .map(|completion| completion as Arc<dyn Progress>);
-            let mut enqueue = enqueue.clone();
-            let span = self.tracer.enqueue(message, *group, &mut enqueue);
+            let mut enqueue = Enqueue {
+                sinks,
+                ..enqueue.clone()
+            };
+            let span = self.tracer.enqueue(message, group, &mut enqueue);
             let routing = message.routing.clone();
             let done = move |reply: EnqueueReply| {
                 drop(routing);
@@ -146,8 +160,8 @@ impl Router {
                     completion.handle_enqueued(&reply);
                 }
             };
-            let class = self.cluster().enqueue(*group, enqueue, progress, done);
-            full = class.map(|class| (*group, class)).or(full);
+            let class = self.cluster().enqueue(group, enqueue, progress, done);
+            full = class.map(|class| (group, class)).or(full);
         }
         full
     }

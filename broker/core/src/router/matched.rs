@@ -1,16 +1,18 @@
 //! Matches a topic to its receivers. Each publisher caches its matches, because publishers repeat topics.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use flotte_cluster::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster::meta::{ShareMembers, ShareTarget, TopicOwner};
+use flotte_cluster::sinks::MatchedLane;
 use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::Router;
 use super::share::node_choice::{Chooser, Criteria};
@@ -36,6 +38,7 @@ pub struct Matched {
     /// Session groups with ordinary subscriptions of durable sessions. The flag is set if the group also queues QoS 0.
     pub groups: SmallVec<[(GroupId, bool); 2]>,
     pub shares: Vec<MatchedShare>,
+    pub sinks: Vec<MatchedLane>,
     /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
     /// Caches [`Router::follows_ordered`].
@@ -80,32 +83,29 @@ impl Share {
 impl Matched {
     /// Tells whether other nodes or session groups may have to enqueue the message.
     pub fn is_remote(&self) -> bool {
-        !self.nodes.is_empty() || !self.shares.is_empty() || !self.groups.is_empty()
+        !self.nodes.is_empty()
+            || !self.shares.is_empty()
+            || !self.groups.is_empty()
+            || !self.sinks.is_empty()
     }
 
     /// Divides the receivers of a QoS 1 message by the session group that stores it for them. No part is empty.
-    pub(crate) fn split(mut self) -> Vec<(Option<GroupId>, Matched)> {
-        let sessions = self.groups.drain(..).map(|one| {
-            (
-                Some(one.0),
-                Matched {
-                    groups: smallvec![one],
-                    ..Matched::default()
-                },
-            )
-        });
-        let queued = self.shares.extract_if(.., |one| one.queue.is_some());
-        let queues = queued.map(|one| {
-            (
-                one.queue.map(|(group, _)| group),
-                Matched {
-                    shares: vec![one],
-                    ..Matched::default()
-                },
-            )
-        });
-        let mut parts = Vec::from_iter(sessions.chain(queues));
-        parts.extend((!self.is_empty()).then_some((None, self)));
+    pub(crate) fn split(mut self) -> BTreeMap<Option<GroupId>, Box<Matched>> {
+        let mut parts = BTreeMap::<_, Box<Matched>>::new();
+        for one in self.groups.drain(..) {
+            parts.entry(Some(one.0)).or_default().groups.push(one);
+        }
+        for one in self.sinks.drain(..) {
+            parts.entry(Some(one.group)).or_default().sinks.push(one);
+        }
+        for one in self.shares.extract_if(.., |one| one.queue.is_some()) {
+            parts
+                .entry(one.queue.map(|(group, _)| group))
+                .or_default()
+                .shares
+                .push(one);
+        }
+        parts.extend((!self.is_empty()).then(|| (None, Box::new(self))));
         parts
     }
 
@@ -117,6 +117,7 @@ impl Matched {
             ("other nodes", self.nodes.len() + self.qos0_nodes.len()),
             ("groups of durable sessions", self.groups.len()),
             ("shared subscriptions", self.shares.len()),
+            ("sinks", self.sinks.len()),
         ];
         let counts = counts.iter().filter(|(_, count)| *count > 0);
         let parts = Vec::from_iter(counts.map(|(what, count)| format!("{what}: {count}")));
@@ -130,7 +131,7 @@ impl Matched {
     pub(super) fn has_only_owner(&self) -> bool {
         let has_nodes = !self.nodes.is_empty() || !self.qos0_nodes.is_empty();
         let has_others = has_nodes || !self.targets.is_empty() || !self.shares.is_empty();
-        self.owner.is_some() && self.groups.len() == 1 && !has_others
+        self.owner.is_some() && self.groups.len() == 1 && !has_others && self.sinks.is_empty()
     }
 
     /// Tells whether the topic has no receiver.
@@ -225,6 +226,7 @@ impl Router {
                 .into_iter()
                 .map(|target| self.matched_share(target, publisher))
                 .collect(),
+            sinks: self.cluster.matching_lanes(topic, publisher.as_bytes()),
             is_own,
             follows_ordered: OnceLock::new(),
             owner,
@@ -288,14 +290,7 @@ mod tests {
         };
         Arc::new(Matched {
             targets: vec![target; targets],
-            denied: 0,
-            nodes: SmallVec::new(),
-            qos0_nodes: SmallVec::new(),
-            groups: SmallVec::new(),
-            shares: Vec::new(),
-            is_own: false,
-            follows_ordered: OnceLock::new(),
-            owner: None,
+            ..Matched::default()
         })
     }
 

@@ -17,6 +17,7 @@ mod repeats;
 mod replay;
 mod retain;
 mod share;
+mod sinks;
 mod subscribe_limit;
 mod subscriptions;
 

@@ -30,6 +30,8 @@ pub struct Outgoing {
     pub dedup_key: Option<OutboxKey>,
     /// The publisher's connection, for fencing. A message without an origin is never fenced.
     pub origin: Option<Origin>,
+    /// The publisher's user. Only sinks need it, so it may be missing in a cluster without any.
+    pub user: Option<Arc<str>>,
 }
 
 impl From<Message> for Outgoing {
@@ -41,6 +43,7 @@ impl From<Message> for Outgoing {
             routing: None,
             dedup_key: None,
             origin: None,
+            user: None,
         }
     }
 }
@@ -82,6 +85,7 @@ impl Outgoing {
         Outgoing {
             content,
             routing: None,
+            user: self.user.clone(),
             ..*self
         }
     }

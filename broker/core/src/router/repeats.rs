@@ -41,7 +41,7 @@ impl Hash for Destinations<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self(message, matched) = self;
         (matched.targets.is_empty(), message.skips_owner).hash(state);
-        (&matched.nodes, &matched.groups).hash(state);
+        (&matched.nodes, &matched.groups, &matched.sinks).hash(state);
         for one in &matched.shares {
             (&one.share.text, one.queue).hash(state);
         }

@@ -84,6 +84,7 @@ fn route(
     };
     let messages = Vec::from_iter(events.iter().map(|event| Outgoing {
         dedup_key: Some(round.key_of(event)),
+        user: event.user.as_deref().map(Into::into),
         ..message(event, &client, &topic).into()
     }));
     let matched = router.matched(&topic, &client);

@@ -53,6 +53,10 @@ pub async fn serve_backup(node: &Node, request: BackupRequest) -> Result<BackupR
             catch_up(node, &capture.machine).await?;
             let groups = node.meta.read().settings().session_groups;
             blocking(capture, move |machine, held| {
+                let (frozen, _) = machine
+                    .read()
+                    .capture_sessions(&unbroken(held.watch.clone())?);
+                held.captured.extend(frozen.capture_dead_letters());
                 copy_shares(machine, held, request.arrived, groups)
             })
             .await?;

@@ -73,8 +73,13 @@ impl Restorer {
             (self.survey.meta, self.survey.retained, self.survey.sessions);
         match meta.stage() {
             Stage::Sealed if meta.backup != backup => Err(Error::Sealed(meta.backup)),
-            _ if self.is_unfinished() || retained + sessions == 0 => Ok(()),
+            _ if self.is_unfinished()
+                || retained + sessions == 0 && !self.node.meta.has_sinks() =>
+            {
+                Ok(())
+            }
             _ if meta.backup == backup => Err(Error::Repeated),
+            _ if self.node.meta.has_sinks() => Err(Error::HasSinks),
             _ => Err(Error::NotEmpty { retained, sessions }),
         }
     }
@@ -360,6 +365,9 @@ impl Loader<'_> {
                 });
                 (commands.collect(), message, |items| &mut items.queued)
             }
+            Record::Sink(one) => (vec![(GroupId::META, Command::Sink(one))], None, |items| {
+                &mut items.queued
+            }),
             Record::Head(_)
             | Record::Ban(_)
             | Record::Role(_)

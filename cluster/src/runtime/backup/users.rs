@@ -26,7 +26,7 @@ pub(super) fn records(users: Users) -> impl Iterator<Item = Record> {
         .chain(users.into_records().map(Record::User))
 }
 
-/// Checks that the users and roles of a backup fit beside those of the cluster.
+/// Checks that the users and roles of a backup fit beside those of the cluster, and that it knows the sinks that follow them.
 pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<(), Error> {
     let own = node.meta.read().users().clone();
     let (mut memory, mut roles) = (own.memory(), own.role_count());
@@ -38,6 +38,9 @@ pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<
             }
             Record::User(user) if own.user(&user.name).is_none() => memory += user_memory(&user),
             Record::Head(_) | Record::Role(_) | Record::User(_) => {}
+            Record::Sink(_) if node.meta.read().feature_level() < FeatureLevel::SINKS => {
+                return Err(Error::EarlySinks);
+            }
             _ => break,
         }
     }

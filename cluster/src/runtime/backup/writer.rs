@@ -2,8 +2,8 @@
 //!
 //! 1. One replica of each session group starts a watch, and waits until its outbox has enqueued what it holds.
 //! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
-//! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, and its retained messages.
-//!    Then those of the meta group are copied, and the users and bans.
+//! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, its dead letters and its retained messages.
+//!    Then those of the meta group are copied, and the users, sinks and bans.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,14 +58,14 @@ pub async fn write_backup(
         head,
         sources: Mutex::default(),
     };
-    let (users, bans, retained) = writer.keeping(writer.capture()).await?;
+    let (users, others, retained) = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let mut encoder = Encoder::new(users.role_count() + users.user_count() + bans.len());
+        let mut encoder = Encoder::new(users.role_count() + users.user_count() + others.len());
         let retained = retained.into_iter().flat_map(retained_records);
         let of_meta = Box::new(
             super::users::records(users)
-                .chain(bans)
+                .chain(others)
                 .map(Ok)
                 .chain(retained),
         );
@@ -117,7 +117,7 @@ impl Writer {
         }
     }
 
-    /// Runs the three rounds. Returns the users, the bans and the retained messages.
+    /// Runs the three rounds. Returns the users, the sinks and bans, and the retained messages.
     async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
         let groups = || self.incarnation.groups();
         self.check_no_restore().await?;
@@ -141,9 +141,16 @@ impl Writer {
         let copy = move || {
             let retained = node.meta.read().retained().tree().clone();
             let users = node.meta.read().users().clone();
+            let sinks = Vec::from_iter(
+                node.meta
+                    .read()
+                    .sinks()
+                    .iter()
+                    .map(|sink| Record::Sink(sink.record.clone())),
+            );
             (
                 users,
-                bans::records(&node),
+                [sinks, bans::records(&node)].concat(),
                 retained.iter().cloned().collect(),
             )
         };

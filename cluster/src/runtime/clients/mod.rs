@@ -14,3 +14,4 @@ pub mod retained;
 pub mod session_leader;
 pub mod session_listing;
 pub mod share_leader;
+mod sink_leader;

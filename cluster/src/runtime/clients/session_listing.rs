@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_sinks::LaneId;
 use flotte_cluster_state::group::{Client, Counts, GroupMachine, GroupState, Sums, Usage};
 use flotte_proto::{ClientSummary, ClientsResponse, QueueSummary, SummaryPage};
 use prost::Message;
@@ -62,7 +63,10 @@ pub fn led(node: &Node) -> Vec<LedSessions> {
             copies: *state.sessions().counts(),
             sums: state.sessions().sums(),
             coming: state.assembling(),
-            sessions: state.sessions().len(),
+            sessions: state
+                .sessions()
+                .len()
+                .saturating_sub(state.sink_lane_ends().len()),
             bytes: state.bytes(),
             lag: lags.max().unwrap_or(0),
             presence_lag_ms: oldest.map_or(0, |event| now_ms.saturating_sub(event.time_ms)),
@@ -82,7 +86,9 @@ pub fn summary_page(node: &Node, page: &SummaryPage) -> ClientsResponse {
     if let Some(id) = &page.client {
         let mut found = machines.iter().filter_map(|machine| {
             let state = machine.read();
-            let client = state.client(id).filter(|client| !client.is_trace())?;
+            let client = state
+                .client(id)
+                .filter(|client| !client.is_trace() && !LaneId::fits(id))?;
             Some(summary(machine, &state, id, client))
         });
         return ClientsResponse {
@@ -133,7 +139,7 @@ fn page_of(machine: &GroupMachine, page: &SummaryPage, limit: usize) -> (Vec<Cli
         let (mut looked, mut last) = (0, None);
         for (id, client) in state.clients_after(&after).take(LOOK) {
             (looked, last) = (looked + 1, Some(id));
-            if !is_wanted(client) || client.is_trace() {
+            if !is_wanted(client) || client.is_trace() || LaneId::fits(id) {
                 continue;
             }
             if found.len() == limit || bytes >= PAGE_BYTES_MAX {

@@ -58,7 +58,7 @@ impl GroupLeader {
         };
         let mut reports = FuturesUnordered::new();
         let (mut mending, mut mended) = (FuturesUnordered::new(), BTreeSet::new());
-        let mut led = false;
+        let (mut led, mut ending) = (false, FuturesUnordered::new());
         loop {
             let leads = self.serves();
             if leads {
@@ -82,7 +82,9 @@ impl GroupLeader {
                     in_flight.duties.handle_reported(key);
                 },
                 Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
+                Some(_) = ending.next() => {}
                 _ = look.tick() => if leads {
+                    ending.extend(ending.is_empty().then(|| self.end_orphaned_lanes()));
                     self.end_former(&mut in_flight);
                     self.end_unused();
                     let mut begins = |share: &Bytes| mended.len() < MENDED_MAX && mended.insert(share.clone());

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_sinks::LaneId;
 use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{Open, OutboxMessage, SnTopicId};
 use prost::Message;
@@ -166,7 +167,7 @@ impl Clients {
 }
 
 pub(super) fn usage_of(id: &[u8], client: &Client) -> Usage {
-    match client.is_trace() {
+    match client.is_trace() || LaneId::fits(id) {
         true => Usage::default(),
         false => usage(
             id,

@@ -82,6 +82,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         Command::AskLane(_) | Command::SetLane(_) | Command::AskKey(_) => FeatureLevel::LANES,
         Command::OrderTopic(_) => FeatureLevel::ORDERED_MESSAGES,
         Command::BeginPresence(_) | Command::PresenceDone(_) => FeatureLevel::PRESENCE,
+        Command::AdvanceLane(_) => FeatureLevel::SINKS,
         Command::ChangeWill(_) => FeatureLevel::WILL_CHANGES,
         Command::StoreTopicId(_) => FeatureLevel::SN_SESSIONS,
         Command::ApplyQueueRules(_) | Command::GiveWay(_) | Command::RefusePublish(_) => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_proto::{
     AssemblyRecord, ClientRecord, GroupHead, GroupRecord, OutboxRecord, PendingKickRecord,
-    group_record, meta_record,
+    SinkLaneRecord, group_record, meta_record,
 };
 
 use super::clients::Client;
@@ -110,6 +110,9 @@ impl GroupState {
         }));
         records.extend(self.presence.head_record().map(R::PresenceHead));
         records.extend(self.keys.records().map(R::Keys));
+        let lanes = self.sink_delivered.clone().into_iter();
+        records
+            .extend(lanes.map(|(lane, delivered)| R::SinkLane(SinkLaneRecord { lane, delivered })));
         records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
         records.extend(self.mixed_topics.record().map(R::MixedTopics));
@@ -138,6 +141,11 @@ impl GroupState {
             R::Outbox(record) => self.restore_outbox(record, apart)?,
             R::PresenceHead(head) => self.presence.head = head,
             R::PresenceEvent(event) => self.presence.restore(event),
+            R::SinkLane(one) => {
+                _ = self
+                    .sink_delivered
+                    .insert(Bytes::copy_from_slice(&one.lane), one.delivered)
+            }
             R::PendingKick(kick) => {
                 let home = kick.home.ok_or("pending kick record without home")?;
                 let ended = Ended {

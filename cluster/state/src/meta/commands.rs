@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use flotte_cluster_backup::check;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_sinks::{Change, Sink};
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{Found, MetaCommand};
+use flotte_proto::{Found, MetaCommand, Restore, restore};
 use prost::Message;
 
 use super::ban::{Ban, BanTarget};
@@ -46,6 +47,11 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Draining(_)
         | Command::RetainPart(_) => FeatureLevel::FIRST,
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
+        Command::ChangeSink(_)
+        | Command::Restore(Restore {
+            command: Some(restore::Command::Sink(_)),
+            ..
+        }) => FeatureLevel::SINKS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
         Command::ChangeDeviceTopics(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AddBan(add) if add.since_ms > 0 || add.until_ms > 0 => FeatureLevel::DATED_BANS,
@@ -89,6 +95,14 @@ pub fn check(command: &Command) -> Result<(), String> {
                 .as_ref()
                 .ok_or("ChangeUsers without a change")?,
         ),
+        Command::ChangeSink(command) => match command
+            .change
+            .as_ref()
+            .ok_or("ChangeSink without a change")?
+        {
+            Change::Set(record) => Sink::new(record.clone()).map(drop),
+            Change::Remove(_) => Ok(()),
+        },
         Command::AddBan(add) => Ban::starting(add.clone(), 0).map(drop),
         Command::RemoveBan(remove) => BanTarget::from_wire(remove.target.clone()).map(drop),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Applies the commands that restore the retained messages of a backup.
+//! Applies the commands that restore the retained messages and the sinks of a backup.
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
@@ -7,7 +7,7 @@ use flotte_proto::{BackupMessage, Restore, RestoreReply, RestoreStep, RetainedMe
 
 use super::commands::parse_topic;
 use super::retained::{Retained, RetainedSet};
-use super::state::MetaState;
+use super::state::{Effects, MetaState};
 use crate::backup::gate::{RETAINED_INDEX, refused, step_of};
 use crate::backup::message;
 
@@ -20,18 +20,28 @@ impl MetaState {
         !self.gate.is_idle()
     }
 
-    pub(super) fn load(&mut self, from: NodeId, mut restore: Restore) -> RestoreReply {
+    pub(super) fn load(
+        &mut self,
+        from: NodeId,
+        mut restore: Restore,
+        effects: &mut Effects,
+    ) -> RestoreReply {
         // Take the parts first: they must not stay behind a command that is refused.
         if let Some(Command::Retained(one)) = &mut restore.command
             && !message::join(one, &mut self.assemblies, from, restore.assembly)
         {
             return refused();
         }
-        if !self.gate.admit(&restore, self.retained.is_empty()) {
+        if !self
+            .gate
+            .admit(&restore, self.retained.is_empty() && self.sinks.is_empty())
+        {
             return refused();
         }
         match (step_of(&restore), restore.command) {
             (Some(RestoreStep::Clear), _) => {
+                // The cluster had no sink before the restore.
+                (self.sinks, effects.sinks) = (Default::default(), true);
                 let removed = self.retained.clear_loaded();
                 self.gate.reply(removed)
             }
@@ -41,6 +51,13 @@ impl MetaState {
                 let is_admitted = self.devices.admit(topic);
                 let loaded = is_admitted.then(|| self.retained.load(one, self.time_ms));
                 loaded.flatten().unwrap_or_else(refused)
+            }
+            (None, Some(Command::Sink(mut record))) => {
+                // Otherwise a rehearsal would write to the target of the real cluster.
+                (record.paused, record.version, effects.sinks) = (true, self.index, true);
+                self.sinks
+                    .restore(record)
+                    .map_or_else(|_| refused(), |()| RestoreReply::default())
             }
             (None, _) => refused(),
         }

@@ -13,6 +13,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
+use super::sinks::SinkNews;
 use super::state::{Effects, MetaState};
 use super::users::UserNews;
 use crate::comparisons::Comparisons;
@@ -91,6 +92,7 @@ pub struct MetaMachine {
     /// Notified when a ban may have been added.
     new_bans: Notify,
     pub(super) user_news: UserNews,
+    pub(super) sink_news: SinkNews,
     voids: VoidLog,
     comparisons: Arc<Comparisons>,
 }
@@ -116,6 +118,7 @@ impl Default for MetaMachine {
             share_changes: ShareChanges::default(),
             new_bans: Notify::new(),
             user_news: UserNews::default(),
+            sink_news: SinkNews::default(),
             voids: VoidLog::default(),
             comparisons: Arc::default(),
         }
@@ -231,6 +234,10 @@ impl Machine for MetaMachine {
         let reply = state.apply(index, term, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
         self.user_news.add(std::mem::take(&mut effects.users));
+        if effects.sinks {
+            self.sink_news.update(&state.sinks);
+            self.epochs.touch_all();
+        }
         drop(state);
         self.voids.log(GroupId::META, index, &effects.void);
         // A replica carries no time while it replays its log. Those comparisons are over.
@@ -267,6 +274,7 @@ impl Machine for MetaMachine {
         let mut current = self.state.write();
         let former = std::mem::replace(&mut *current, state);
         self.user_news.add(Changed::All);
+        self.sink_news.update(&current.sinks);
         drop(current);
         // Drop the old state outside the lock, because it may be large.
         drop(former);

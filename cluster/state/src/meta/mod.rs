@@ -23,6 +23,7 @@ mod retained_budget;
 mod route_commands;
 mod routes;
 mod shares;
+mod sinks;
 mod state;
 #[cfg(any(test, feature = "testing"))]
 mod testing;

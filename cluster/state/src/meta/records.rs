@@ -80,6 +80,7 @@ impl Frozen {
                 Some(R::Route(_)) => "routes",
                 Some(R::Retained(_) | R::PayloadPart(_)) => "retained messages",
                 Some(R::Ban(_)) => "bans",
+                Some(R::Sink(_)) => "sinks",
                 Some(R::Role(_) | R::User(_)) => "users",
                 Some(R::Proposer(proposer)) => {
                     proposer.replies.clear();
@@ -144,6 +145,7 @@ impl MetaState {
         records.extend(self.outbox_keys.records().map(R::OutboxKeys));
         records.extend(self.mixed_topics.record().map(R::MixedTopics));
         records.extend(self.bans.records().map(R::Ban));
+        records.extend(self.sinks.iter().map(|sink| R::Sink(sink.record.clone())));
         records.extend(self.devices.record().map(R::DeviceTopics));
         records.extend(self.ended_queues.records().map(R::EndedQueue));
         records.into_iter().map(whole).collect()
@@ -194,6 +196,7 @@ impl MetaState {
             }
             R::EndedQueue(record) => self.ended_queues.restore(record),
             R::Ban(record) => self.bans.restore(record)?,
+            R::Sink(record) => self.sinks.restore(record)?,
             R::Role(record) => self.users.restore_role(&record)?,
             R::User(record) => self.users.restore_user(&record, &other.users)?,
             R::Route(record) => self.routes.restore(record)?,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_sinks::Sinks;
 use flotte_cluster_users::{Changed, Users};
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::meta_command::Command;
@@ -54,6 +55,8 @@ pub struct Effects {
     /// A ban may have been added.
     pub bans: bool,
     pub users: Changed,
+    /// Sinks may have changed.
+    pub sinks: bool,
     /// The reason for each void batch. No version can apply such a batch, so it changed nothing.
     pub void: Vec<String>,
     /// The entry asks for a digest, or names one.
@@ -79,6 +82,7 @@ pub struct MetaState {
     /// The clients that may not connect.
     pub(super) bans: Bans,
     pub(super) users: Users,
+    pub(super) sinks: Sinks,
     /// Partial payloads of retained messages.
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of outbox messages that were retained, or rejected for lack of capacity.
@@ -213,13 +217,19 @@ impl MetaState {
             C::ChangeDeviceTopics(change) => return Ok(self.change_device_topics(&change, effects)),
             C::SetRetainedBudget(budget) => self.set_retained_budget(from.node, budget.bytes),
             C::SetClientsBudget(set) => self.set_clients_budget(from.node, set.budget),
-            C::Restore(restore) => return Ok(self.load(from.node, restore).encode_to_vec().into()),
+            C::Restore(restore) => {
+                return Ok(self
+                    .load(from.node, restore, effects)
+                    .encode_to_vec()
+                    .into());
+            }
             C::AddBan(add) => {
                 effects.bans = true;
                 return self.bans.handle_add(add, self.time_ms);
             }
             C::RemoveBan(remove) => return self.bans.handle_remove(remove, self.time_ms),
             C::ChangeUsers(change) => return Ok(self.change_users(change, effects)),
+            C::ChangeSink(change) => return self.change_sink(change, effects),
             C::Join(join) => return Ok(self.join(join)),
             C::Draining(draining) => {
                 let member = self.members.entry(from.node);

@@ -78,7 +78,7 @@ impl Acks {
         // Propose at half the window. Otherwise the client would stall, and acknowledged messages would fill its queue.
         let mut is_urgent = runs.copies >= window as usize / 2;
         for (sequence, fate) in settled {
-            runs.push(*sequence, *fate);
+            SettledRun::append(&mut runs.runs, *sequence, *fate);
             if *fate == Fate::Received {
                 let received = &mut runs.received;
                 let (sequences, _) =
@@ -106,7 +106,7 @@ impl Acks {
 
     /// Records the outcome of a shared message.
     pub fn handle_shared(&mut self, key: QueueKey, number: u64, fate: Fate) {
-        self.queues.entry(key).or_default().push(number, fate);
+        SettledRun::append(&mut self.queues.entry(key).or_default().runs, number, fate);
     }
 
     /// Replaces the last report of a member. It takes nothing between a give-back and its commit, so that give-back stays valid.
@@ -165,22 +165,5 @@ pub fn notify_waiters(waiting: Vec<(u32, Waiter)>, index: u64, reply: &SettleRep
                 }
             }
         }
-    }
-}
-
-impl Runs {
-    fn push(&mut self, sequence: u64, fate: Fate) {
-        if let Some(last) = self.runs.last_mut()
-            && last.first + u64::from(last.count) == sequence
-            && last.fate() == fate
-        {
-            last.count += 1;
-            return;
-        }
-        self.runs.push(SettledRun {
-            first: sequence,
-            count: 1,
-            fate: fate.into(),
-        });
     }
 }

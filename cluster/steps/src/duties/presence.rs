@@ -85,7 +85,7 @@ pub struct Rounds {
     group: GroupId,
     /// There is one round for each tick, unless rounds are full. So the busy groups of a node share the commits of their subscribers.
     next_tick: fn(Instant) -> Instant,
-    /// The events that this leader has found, until each was in a round. A late commit of the former leader may remove them from the
+    /// The events that this leader has found, until all receivers have them. A late commit of the former leader may remove them from the
     /// state. A new subscriber would then get a client's event, but not the next one.
     inherited: Option<PresenceEvents>,
     /// The events below this key are in all their queues, except in those of the `lagging` groups.
@@ -131,7 +131,10 @@ impl Rounds {
 
     /// Tells whether events wait for a common round. More events then change nothing about [`Rounds::due_at`].
     pub fn is_behind(&self, events: &PresenceEvents) -> bool {
-        self.inherited.is_some() || events.starting_at(self.next_key()).next().is_some()
+        self.source(events, self.next_key())
+            .starting_at(self.next_key())
+            .next()
+            .is_some()
     }
 
     /// When to poll again, if nothing else happens.
@@ -179,7 +182,8 @@ impl Rounds {
         if let Some((group, lagging)) = self.lagging.iter_mut().find(|(_, one)| !one.is_busy) {
             lagging.is_busy = true;
             let (audience, floor) = (Audience::Only(*group), lagging.floor);
-            let (clients, end) = gather(events, floor, floor..next_key);
+            let events = self.source(events, floor);
+            let (clients, end) = gather(events, floor, floor..next_key.min(events.end()));
             return Some(Round {
                 clients,
                 end,
@@ -190,11 +194,10 @@ impl Rounds {
         }
         self.round_at(events, now).filter(|at| *at <= now)?;
         self.leave_out_stuck_groups();
-        let events = self.inherited.as_ref().unwrap_or(events);
+        let events = self.source(events, next_key);
         let (clients, end) = gather(events, self.floor, next_key..events.end());
         let floor = self.floor.max(events.floor());
         (self.began, self.was_full) = (Some(now), end < events.end());
-        self.inherited.take_if(|_| !self.was_full);
         let bytes = clients.iter().flatten().map(PresenceEvents::bytes_of).sum();
         self.in_flight.push_back(InFlight {
             end,
@@ -257,6 +260,16 @@ impl Rounds {
         }
         let next_key = self.next_key();
         self.lagging.retain(|_, one| one.floor < next_key);
+        let floor = self.lowest_floor();
+        self.inherited.take_if(|events| events.end() <= floor);
+    }
+
+    /// Where to read the events from a key on.
+    fn source<'a>(&'a self, events: &'a PresenceEvents, key: u64) -> &'a PresenceEvents {
+        self.inherited
+            .as_ref()
+            .filter(|inherited| key < inherited.end())
+            .unwrap_or(events)
     }
 
     fn lagging_of(&mut self, receiver: Receiver) -> Option<&mut Lagging> {

@@ -49,6 +49,8 @@ pub(crate) fn refusal(title: &str, error: &Error) -> Response {
         | Error::NotEmpty { .. }
         | Error::Ban(_)
         | Error::Users(_)
+        | Error::HasSinks
+        | Error::EarlySinks
         | Error::Repeated
         | Error::Sealed(_)
         | Error::Superseded => StatusCode::CONFLICT,

@@ -12,6 +12,7 @@ use flotte_api::sessions::{PurgeQuery, Queue, Session, SessionsQuery};
 use flotte_cluster::handle::NEVER_S;
 use flotte_cluster::id::{GroupId, NodeId};
 use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{
     ClientSummary, ClientsAsk, ClientsResponse, Kicked, NamedClients, SummaryPage,
 };
@@ -110,6 +111,9 @@ pub(crate) async fn purge(
         return problem(StatusCode::CONFLICT, "Not yet", &detail);
     }
     let client = Bytes::from(id.clone());
+    if LaneId::fits(&client) {
+        return unknown(&id, &[]);
+    }
     let was_closed = !query.away && closed(shared, &client).await;
     let purged = shared.cluster().purge(client, query.away);
     match tokio::time::timeout(shared.barrier_max(), purged).await {

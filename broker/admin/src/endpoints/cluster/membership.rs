@@ -103,14 +103,16 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
     let sessions = connected + usize::try_from(away.sum::<u64>()).unwrap_or(usize::MAX);
     let retained = plan.retained;
     let users = cluster.read_users(|users| users.user_count() + users.role_count());
-    if !asked.force && sessions + retained + users > 0 {
-        let users = if users > 0 {
-            format!("{users} users or roles, ")
-        } else {
-            String::new()
-        };
+    let objects = [
+        (users, "users or roles"),
+        (cluster.sinks().len(), "sinks with their queues"),
+    ]
+    .into_iter()
+    .filter(|(count, _)| *count > 0);
+    let objects = String::from_iter(objects.map(|(count, kind)| format!("{count} {kind}, ")));
+    if !asked.force && (sessions + retained > 0 || !objects.is_empty()) {
         let detail = format!(
-            "this node holds {users}{retained} retained messages and {sessions} durable sessions, and would lose them by joining \
+            "this node holds {objects}{retained} retained messages and {sessions} durable sessions, and would lose them by joining \
              (its data is set aside, not deleted): use --force to join anyway"
         );
         return problem(StatusCode::CONFLICT, "Refused", &detail);

@@ -51,6 +51,7 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
     problems.extend(context.reloader.problems());
     problems.extend(shared.auth.outages());
     problems.extend(super::bridges::problems(shared));
+    problems.extend(crate::endpoints::sinks::state::problems(context));
     problems.extend(shared.router.tracer().outage());
     if shared.cluster().is_restoring() {
         problems.push(backup::Error::Unfinished.to_string());

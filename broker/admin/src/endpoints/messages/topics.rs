@@ -7,13 +7,11 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flotte_api::page::Page;
-use flotte_api::publish::UserProperty;
 use flotte_api::retained::{MessageProperties, RetainedAnswer, RetainedQuery, TopicQuery};
 use flotte_api::subscriptions::{Routes, ShareMember, ShareRoute};
 use flotte_cluster::handle::{Cluster, Found};
 use flotte_cluster::id::NodeRef;
 use flotte_cluster::wire::{Retain, RetainedMessage};
-use flotte_core::router::properties_from;
 use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
@@ -151,27 +149,11 @@ fn shown(cluster: &Cluster, found: &Found, detail: Detail) -> flotte_api::retain
         expires_at: left_ms.map(|left| rfc3339(wall_ms().saturating_add(left))),
         payload_base64: (detail == Detail::Whole).then(|| STANDARD.encode(stored.payload())),
         preview_base64: (detail == Detail::Preview).then(|| STANDARD.encode(preview)),
-        properties: properties.and_then(properties_of),
+        properties: properties.and_then(MessageProperties::decode),
     }
 }
 
 /// `None` if the message has no properties.
-fn properties_of(encoded: &[u8]) -> Option<MessageProperties> {
-    let all = properties_from(encoded.to_vec().into())?;
-    let pairs = all.user().map(|pair| UserProperty {
-        name: pair.name.to_string(),
-        value: pair.value.to_string(),
-    });
-    let shown = MessageProperties {
-        content_type: all.content_type().map(ToString::to_string),
-        is_utf8: all.payload_format() == Some(1),
-        response_topic: all.response_topic().map(ToString::to_string),
-        correlation_data_base64: all.correlation_data().map(|data| STANDARD.encode(data)),
-        user_properties: pairs.collect(),
-    };
-    (shown != MessageProperties::default()).then_some(shown)
-}
-
 /// Removes the retained message of a topic. Subscribers are not notified.
 pub(crate) async fn delete(
     State(context): State<Context>,

@@ -78,6 +78,7 @@ pub(crate) async fn metrics(State(context): State<Context>) -> Response {
     let led = context.shared.cluster().led_sessions();
     let mut text = flotte_core::metrics::render(&context.recorder, &led);
     lags.render(&mut text);
+    super::sinks::metrics::render(&context, &mut text);
     (
         [(
             header::CONTENT_TYPE,

@@ -19,6 +19,7 @@ use flotte_api::retained::{
     DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
+use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
 use flotte_api::status::{SessionGroup, Status};
 use flotte_api::subscriptions::{
@@ -39,6 +40,7 @@ pub(super) fn describe(api: &mut Document) {
     device_topics(api);
     bans(api);
     users(api);
+    sinks(api);
     traces(api);
     backups(api);
 }
@@ -314,6 +316,56 @@ fn users(api: &mut Document) {
     )
     .done()
     .errors(OF_REMOVING);
+}
+
+fn sinks(api: &mut Document) {
+    api.tag(
+        "sinks",
+        "Queues that the cluster sends to HTTP services, PostgreSQL or Kafka.",
+    );
+    api.add("GET /sinks", "listSinks", "The sinks, by name")
+        .query::<PageQuery>()
+        .ok::<Page<Sink>>();
+    api.add("POST /sinks", "setSink", "Create or change a sink")
+        .body::<SinkSettings>()
+        .answer::<Sink>(200, "The sink was changed")
+        .answer::<Sink>(201, "The sink is new")
+        .errors(&[409, 503, 504, 507]);
+    api.add("GET /sinks/{name}", "getSink", "One sink")
+        .ok::<Sink>()
+        .errors(&[404]);
+    api.add(
+        "DELETE /sinks/{name}",
+        "removeSink",
+        "Remove a sink with its queue",
+    )
+    .done()
+    .errors(&[404, 409, 503, 504]);
+    api.add("POST /sinks/{name}/test", "testSink", "Send an empty batch")
+        .ok::<SinkTest>()
+        .errors(&[404]);
+    api.add(
+        "GET /sinks/{name}/dead",
+        "listDeadLetters",
+        "The dead letters, oldest first",
+    )
+    .query::<PageQuery>()
+    .ok::<Page<DeadLetter>>()
+    .errors(&[404, 503]);
+    api.add(
+        "POST /sinks/{name}/dead",
+        "resendDeadLetters",
+        "Send the dead letters again",
+    )
+    .answer::<Resending>(202, "The order is stored")
+    .errors(&[404, 503, 504]);
+    api.add(
+        "DELETE /sinks/{name}/dead",
+        "dropDeadLetters",
+        "Drop the dead letters",
+    )
+    .done()
+    .errors(&[404, 503, 504]);
 }
 
 fn traces(api: &mut Document) {

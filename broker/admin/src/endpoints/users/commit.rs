@@ -10,7 +10,7 @@ use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::endpoints::changes::{obstacle, unconfirmed, unconfirmed_because};
+use crate::endpoints::changes::{invalid, obstacle, unconfirmed, unconfirmed_because, unknown};
 use crate::problem::problem;
 use crate::queries::{self, Query};
 
@@ -73,15 +73,6 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
             problem(StatusCode::INSUFFICIENT_STORAGE, "Too many users", &detail)
         }
     })
-}
-
-pub(super) fn invalid(detail: &str) -> Response {
-    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
-}
-
-pub(super) fn unknown(kind: &str, name: &str) -> Response {
-    let detail = format!("there is no {kind} {name:?}: `flotte ctl {kind}s` lists all");
-    problem(StatusCode::NOT_FOUND, &format!("Unknown {kind}"), &detail)
 }
 
 /// A node that stays silent is declared down. Its lease has ended by then, so it serves nobody.

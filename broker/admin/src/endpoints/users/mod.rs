@@ -24,13 +24,14 @@ use flotte_core::state::Shared;
 use serde_json::{Value, json};
 
 use crate::context::Context;
+use crate::endpoints::changes::{invalid, unknown};
 use crate::erased;
 use crate::problem::problem;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::server::audit::Summary;
 use crate::time::rfc3339;
 pub(crate) use commit::EnforceUsers;
-use commit::{commit, invalid, unknown};
+use commit::commit;
 
 /// A page ends early when its rules have this size.
 const PAGE_RULES_BYTES_MAX: usize = 512 << 10;

@@ -8,9 +8,10 @@ use flotte_api::page::{Page, PageQuery};
 use flotte_api::users::{SetRole, UserRole};
 use flotte_cluster::users::{Change, RoleChange, RoleRecord, Users};
 
-use super::commit::{commit, invalid, unknown};
+use super::commit::commit;
 use super::{page_of, status_of, stored_rules};
 use crate::context::Context;
+use crate::endpoints::changes::{invalid, unknown};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
 pub(crate) async fn list(

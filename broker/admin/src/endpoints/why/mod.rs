@@ -34,6 +34,9 @@ pub(crate) async fn why(State(context): State<Context>, Query(query): Query<WhyQ
         Err(error) => return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string()),
     };
     let shared = &context.shared;
+    if let Some(why) = super::sinks::why::explain(shared, &query.client, &topic).await {
+        return Json(why).into_response();
+    }
     let inquiry = Inquiry {
         client: query.client.clone(),
         topic: query.topic.clone(),

@@ -80,8 +80,13 @@ pub(crate) fn file_error(name: &str, reason: impl ToString, exit: Exit) -> CtlEr
 pub(crate) fn summary(backup: &Backup) -> String {
     let patterns = backup.device_topics.iter();
     let patterns = patterns.map(|one| format!("device topics: {}\n", one.escape_debug()));
+    let sinks = if backup.sinks > 0 {
+        format!(", {} sinks (a restore pauses them)", backup.sinks)
+    } else {
+        String::new()
+    };
     format!(
-        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues, {} bans, {} users, {} roles\n{}",
+        "backup {} of cluster {}, taken {}, {}\n{}, {} subscriptions, {} shared queues, {} bans, {} users, {} roles{sinks}\n{}",
         backup.id,
         backup.cluster_id,
         backup.taken_at,

@@ -198,6 +198,7 @@ pub fn of_forced_join(api: &Api) -> Costs {
             "ban",
         ),
         (count_if_known(api, "/users")?, "user"),
+        (count_if_known(api, "/sinks")?, "sink"),
         (count_if_known(api, "/roles")?, "role"),
     ];
     let held = Vec::from_iter(

@@ -4,7 +4,6 @@ mod import;
 pub(super) mod roles;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use flotte_api::Exit;
@@ -16,13 +15,12 @@ use serde_json::{Value, json};
 
 use super::backup::transfer::file_error;
 use super::http::{Api, CtlError, path_segment};
+use super::objects::{CHANGE_MAX, Named, bad_file, remove};
 use super::show::or_dash;
 use super::table::Table;
 use super::{list, pretty, write};
 use crate::client::options::read_password;
 
-/// A change waits for every node that is up, or until a silent node is declared down.
-const CHANGE_MAX: Duration = Duration::from_secs(120);
 const RULES_FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
@@ -50,12 +48,6 @@ pub(super) enum UsersCommand {
     Import(import::ImportArguments),
     /// Create users with generated secrets for a list of names, and write the secrets to a CSV file.
     Generate(import::GenerateArguments),
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Named {
-    /// The name.
-    name: String,
 }
 
 #[derive(Debug, Args)]
@@ -136,24 +128,11 @@ impl SetArguments {
     }
 }
 
-fn remove(api: &Api, json: bool, kind: &str, name: &str) -> Result<Exit, CtlError> {
-    api.delete_within(&format!("/{kind}s/{}", path_segment(name)), CHANGE_MAX)?;
-    note(format_args!("removed the {kind} {}", Visible(name)));
-    if json {
-        write(&pretty(&json!({ "name": name, "removed": true })))?;
-    }
-    Ok(Exit::Done)
-}
-
 fn read_rules(path: &Path) -> Result<Vec<Value>, CtlError> {
     let text =
         text_file::read(path, RULES_FILE_BYTES_MAX).map_err(|error| bad_file(path, error))?;
     serde_json::from_str(&text)
         .map_err(|error| bad_file(path, format!("not a JSON list of rules: {error}")))
-}
-
-fn bad_file(path: &Path, reason: impl ToString) -> CtlError {
-    file_error(&path.display().to_string(), reason, Exit::Usage)
 }
 
 fn table(users: &[User]) -> String {

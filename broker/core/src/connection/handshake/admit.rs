@@ -6,6 +6,7 @@ use std::time::Instant;
 use flotte_auth::acl::{OwnRules, Subject};
 use flotte_auth::{Attempt, Identity, Proof, shown_name};
 use flotte_cluster::handle::Arrived;
+use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{OutboxMessage, SnTopicId};
 use flotte_mqtt::packet::Connect;
 use flotte_mqtt::reason::ReasonCode;
@@ -99,7 +100,7 @@ impl Arrival {
         if assigned && !connect.clean_start {
             is_on_trial = self.check_shortage(&connect, &client).await?;
         }
-        if shared.bridges.own(&client) {
+        if shared.bridges.own(&client) || LaneId::fits(client.as_bytes()) {
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         }
         let mut subject = Subject::new(identity.username, client.clone(), ip);

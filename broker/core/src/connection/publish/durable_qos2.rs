@@ -132,5 +132,6 @@ fn outbox_message_of(message: &Outgoing) -> OutboxMessage {
         ended_index: 0,
         ended_ms: 0,
         epoch: 0,
+        user: message.user.as_deref().map(Into::into),
     }
 }

@@ -198,6 +198,7 @@ impl Connection {
 
     fn outgoing(&mut self, publish: Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
+        let has_sinks = self.worker.shared.cluster().has_sinks();
         Outgoing {
             content: Message {
                 is_ordered: self.order(&topic, publish.qos),
@@ -214,6 +215,9 @@ impl Connection {
             routing: None,
             dedup_key: None,
             origin: Some(self.session.origin(self.epoch)),
+            user: has_sinks
+                .then(|| self.session.client_info()?.username)
+                .flatten(),
         }
     }
 
@@ -329,9 +333,7 @@ impl Connection {
         }
         // Local delivery is immediate. Only other nodes and session groups need tracking.
         let completion = ticket.filter(|_| matched.is_remote()).map(|ticket| {
-            let queues = matched.shares.iter().filter_map(|share| share.queue);
-            let groups = matched.groups.iter().copied().chain(queues);
-            self.await_groups(ticket, groups.map(|(group, _)| group));
+            self.await_groups(ticket, matched.storing_groups(QoS::AtLeastOnce));
             let session = Arc::clone(&self.session);
             let publisher = match self.worker.samples.awaits(&session, ticket.packet_id()) {
                 true => AckTarget::Sampled(session, ticket),

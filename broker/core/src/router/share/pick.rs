@@ -230,6 +230,7 @@ impl Router {
             message.slot = slot_of_publisher(pick.message.publisher.as_bytes());
         }
         let mut enqueue = Enqueue {
+            sinks: None,
             message: Some(message),
             publisher: pick.message.publisher.as_bytes().clone(),
             key: pick.message.dedup_key,

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::QueueLimits;
 
 use super::Sessions;
@@ -13,7 +14,7 @@ pub struct Backlog<'a> {
     /// The client id, or `$share/NAME/FILTER`.
     pub name: &'a [u8],
     pub is_shared: bool,
-    /// This is one lane of a shared queue.
+    /// This is one lane of a shared queue or of a sink.
     pub is_lane: bool,
     /// The client or a member is connected.
     pub is_connected: bool,
@@ -79,6 +80,7 @@ impl Sessions {
         all.map(|session| Backlog {
             is_connected: session.is_connected,
             since: session.since,
+            is_lane: LaneId::fits(&session.client),
             ..Backlog::of(&session.client, &session.queue, &session.limits)
         })
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::{io, iter};
 
 use bytes::Bytes;
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{
     BackupCopy, BackupQueueSize, BackupQueued, BackupSession, BackupShare, BackupSubscription,
@@ -17,7 +18,7 @@ use super::watch::{Notes, Watch};
 use super::{SessionNo, Sessions, Slots, Stored};
 use crate::backup::message::{Records, lists, split};
 use crate::cow_deque::CowDeque;
-use crate::group::clients::ClientMap;
+use crate::group::clients::{Client, ClientMap};
 
 /// The clients and sessions of a group at one moment. It shares them with the state.
 #[derive(Debug)]
@@ -84,8 +85,19 @@ impl Sessions {
 impl FrozenSessions {
     /// Copies the sessions that outlive their connections. Takes linear time, so call it without the lock of the state.
     pub fn capture(self) -> Vec<Captured> {
-        let durable = self.clients.iter();
-        let durable = durable.filter(|(_, client)| client.expiry_s > 0);
+        self.capture_all(self.clients.iter().filter(|(id, _)| !LaneId::is_dead(id)))
+    }
+
+    /// Copies the dead letters of sinks. Freeze them after the sessions of all groups, so that a message on its way there is not missed.
+    pub fn capture_dead_letters(self) -> Vec<Captured> {
+        self.capture_all(self.clients.iter().filter(|(id, _)| LaneId::is_dead(id)))
+    }
+
+    fn capture_all<'a>(
+        &self,
+        clients: impl Iterator<Item = (&'a Box<[u8]>, &'a Arc<Client>)>,
+    ) -> Vec<Captured> {
+        let durable = clients.filter(|(_, client)| client.expiry_s > 0);
         let captured = durable.filter_map(|(id, client)| {
             let head = BackupSession {
                 client: Bytes::copy_from_slice(id),

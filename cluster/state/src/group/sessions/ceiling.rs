@@ -7,6 +7,7 @@ use std::iter::Sum;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::Queue;
@@ -350,6 +351,11 @@ impl Sessions {
 }
 
 impl Session {
+    /// A shortage spares the lane of a sink as it spares a connected client.
+    pub(super) fn has_reader(&self) -> bool {
+        self.is_connected || LaneId::fits(&self.client)
+    }
+
     fn protected_end(&self) -> u64 {
         self.queue.protected_end(&self.limits, self.is_connected)
     }
@@ -359,7 +365,7 @@ impl Session {
         Candidate {
             queue: &self.queue,
             yields: drops_old && self.queue.can_drop_from(self.protected_end()),
-            is_connected: self.is_connected,
+            is_connected: self.has_reader(),
         }
     }
 }

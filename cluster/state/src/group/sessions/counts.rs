@@ -1,6 +1,7 @@
 //! Counts the message copies of durable sessions: accepted = delivered + queued + expired + dropped. The counters are replicated.
 //! Only the group's leader reports them, so each copy counts once in the cluster.
 
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::{CountsRecord, DroppedRecord, Fate, QueueLimits};
 
 use super::Session;
@@ -27,7 +28,7 @@ impl Sums {
     pub(super) fn of(session: &Session) -> Sums {
         let queue = &session.queue;
         Sums {
-            away: u64::from(!session.is_connected),
+            away: u64::from(!session.is_connected && !LaneId::fits(&session.client)),
             subscriptions: match session.is_connected {
                 true => 0,
                 false => session.subscriptions.len() as u64,

@@ -191,7 +191,7 @@ impl Sessions {
         self.filters.has_match(topic)
     }
 
-    fn push(
+    pub(super) fn push(
         &mut self,
         number: u32,
         copy: QueueEntry,
@@ -203,7 +203,7 @@ impl Sessions {
             return;
         };
         self.sums.subtract(Sums::of(session));
-        let mut limits = ceiling.narrow(session.limits, &session.queue, || session.is_connected);
+        let mut limits = ceiling.narrow(session.limits, &session.queue, || session.has_reader());
         if copy.is_assigned {
             (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);
         }

@@ -16,6 +16,7 @@ pub(super) struct QueueEntry {
     pub retain: bool,
     pub stage: Stage,
     /// A shared queue has assigned the message to this session. The member's window bounds those, so the session's limits do not.
+    /// A new dead letter has the flag too, because its room was checked before.
     pub is_assigned: bool,
 }
 

@@ -3,19 +3,20 @@
 use std::sync::Arc;
 
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::{
-    BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, Publication,
-    QueueLimits, RestoreReply, Subscription,
+    BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, Overflow,
+    Publication, QueueLimits, RestoreReply, Subscription,
 };
 
 use super::queue::{Ids, Queue, QueueEntry, Stage};
 use super::{Counts, PayloadFiles, Session, SessionNo, Sessions, Stored, Sums, parse};
 use crate::backup::gate::QUEUED_INDEX;
 
-const UNLIMITED: QueueLimits = QueueLimits {
+pub(super) const UNLIMITED: QueueLimits = QueueLimits {
     messages: u32::MAX,
     bytes: u64::MAX,
-    overflow: 0,
+    overflow: Overflow::Refuse as i32,
     qos0: false,
     window: 0,
     unreceived_max: 0,
@@ -42,7 +43,12 @@ impl Sessions {
             subscriptions: Default::default(),
             replays: Default::default(),
             queue: Queue::restored(session.first, session.first, u64::MAX),
-            limits,
+            // A lane drops nothing until its pump brings the limits of the sink.
+            limits: if LaneId::fits(&session.client) {
+                UNLIMITED
+            } else {
+                limits
+            },
             is_connected: false,
             begun: session.begun.iter().map(|id| *id as u16).collect(),
             refusals: Vec::new(),

@@ -288,7 +288,7 @@ impl Stored {
         self.since_ms
     }
 
-    pub(super) fn is_expired(&self, now_ms: u64) -> bool {
+    pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }
 

@@ -18,6 +18,7 @@ mod records;
 mod refusals;
 mod replays;
 mod shares;
+mod sink_lanes;
 mod slots;
 mod subscriptions;
 #[cfg(test)]
@@ -46,6 +47,7 @@ use replays::Replays;
 pub use shares::{
     Absent, Apply, MOVES, ShareQueue, Shares, Updates, WIDE_WINDOW_MIN, slot_of_publisher,
 };
+pub use sink_lanes::LaneView;
 pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;

@@ -113,6 +113,7 @@ impl GroupState {
             return false;
         };
         self.note_disconnected(id, &mut client, PURGED, effects);
+        self.sink_delivered.remove(id);
         // Hold the will, because the owner may be about to report a DISCONNECT.
         let owner = client.owner();
         let held = owner.map(|_| Held::unheard(client.epoch, self.time_ms));

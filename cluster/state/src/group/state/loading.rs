@@ -111,7 +111,11 @@ impl GroupState {
         }
     }
 
-    fn load_session(&mut self, session: BackupSession, limits: QueueLimits) -> RestoreReply {
+    pub(super) fn load_session(
+        &mut self,
+        session: BackupSession,
+        limits: QueueLimits,
+    ) -> RestoreReply {
         let (id, mut reply) = (session.client.clone(), RestoreReply::default());
         if !session.continued {
             let since_ms = session.offline_since_ms.unwrap_or(u64::MAX);

@@ -19,10 +19,11 @@ mod orphans;
 mod presence;
 mod sessions;
 mod shares;
+mod sinks;
 mod sn;
 mod timers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -99,6 +100,8 @@ pub struct GroupState {
     pub(super) presence: PresenceEvents,
     pub(super) pending_kicks: PendingKicks,
     pub(super) sessions: Sessions,
+    /// The number of messages that each lane of a sink has delivered.
+    pub(super) sink_delivered: BTreeMap<Bytes, u64>,
     /// Partial messages whose parts are still arriving.
     pub(super) assemblies: Assemblies,
     /// Deduplication keys of the wills and QoS 2 publishes that were enqueued.
@@ -204,6 +207,7 @@ impl GroupState {
             Command::OutboxDone(done) => self.outbox.remove(done.key),
             Command::BeginPresence(begin) => self.begin_presence(begin, effects),
             Command::PresenceDone(done) => self.presence.remove_below(done.floor),
+            Command::AdvanceLane(advance) => self.advance_lane(&advance, effects),
             Command::End(end) => self.end_due(&end.client, end.epoch, effects),
             Command::TakeOutbox(take) => {
                 return self.take_outbox(take, budget).encode_to_vec().into();

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::task::step_over;
+use flotte_cluster_sinks::LaneId;
 use flotte_proto::{
     Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Publication, QueueRule,
     RefusePublish, RefusePublishReply, Release, ReleaseReply, ReplayStep, Settle, SettleReply,
@@ -89,34 +90,26 @@ impl GroupState {
             origin,
             assembled,
             share,
+            sinks,
         } = enqueue;
         let Some(mut message) = message else {
             return EnqueueReply::default();
         };
         let Some(whole) = self.assembled(from, assembled, message.properties, message.payload)
         else {
-            return EnqueueReply {
-                overtaken: true,
-                ..EnqueueReply::default()
-            };
+            return overtaken();
         };
         (message.properties, message.payload) = whole;
         // A message that follows an old route must not get between the copies of a queue that is being restored.
         if self.is_loading() {
-            return EnqueueReply {
-                unmatched: true,
-                ..EnqueueReply::default()
-            };
+            return unmatched();
         }
         let now = self.time_ms;
         let is_will = origin.is_some_and(|origin| origin.will);
         let retained = (message.retain || is_will).then_some(&message.topic[..]);
         let is_late = |origin| !self.fences.admit_message(&publisher, origin, retained, now);
         if origin.is_some_and(is_late) {
-            return EnqueueReply {
-                overtaken: true,
-                ..EnqueueReply::default()
-            };
+            return overtaken();
         }
         if !share.is_empty() {
             return self.enqueue_shared(&share, &message, key.as_ref(), effects);
@@ -126,16 +119,20 @@ impl GroupState {
             && !self.is_connected_by(&to.client, to.epoch)
             && !key.is_some_and(|key| self.keys.contains(&key))
         {
-            return EnqueueReply {
-                unmatched: true,
-                ..EnqueueReply::default()
-            };
+            return unmatched();
         }
         // A known key means a duplicate: the message is already enqueued.
         if key.is_some_and(|key| !self.keys.insert(&key)) {
             return EnqueueReply::default();
         }
-        self.enqueue_checked(&message, &publisher, owner, to, effects)
+        let mut reply = EnqueueReply::default();
+        if sinks.as_ref().is_none_or(|copies| !copies.only) {
+            reply = self.enqueue_checked(&message, &publisher, owner, to, effects);
+        }
+        if let Some(copies) = sinks {
+            self.enqueue_for_sinks(&message, &copies, &mut reply, effects);
+        }
+        reply
     }
 
     /// Queues a new message for its addressee, or for all matching sessions.
@@ -158,10 +155,7 @@ impl GroupState {
                 Some(number) if to.connected => To::Member(number, &to.subscription_ids),
                 Some(number) => To::One(number, &to.subscription_ids),
                 None => {
-                    return EnqueueReply {
-                        unmatched: true,
-                        ..EnqueueReply::default()
-                    };
+                    return unmatched();
                 }
             },
         };
@@ -349,8 +343,23 @@ impl GroupState {
     }
 }
 
-/// The session of a client, and the names that select its queue rule.
+fn overtaken() -> EnqueueReply {
+    EnqueueReply {
+        overtaken: true,
+        ..EnqueueReply::default()
+    }
+}
+
+fn unmatched() -> EnqueueReply {
+    EnqueueReply {
+        unmatched: true,
+        ..EnqueueReply::default()
+    }
+}
+
+/// The session of a client, and the names that select its queue rule. The lane of a sink follows no rule.
 fn queue_of<'a>(id: &'a [u8], client: &'a Client) -> Option<(SessionNo, QueueOwner<'a>)> {
+    (!LaneId::fits(id)).then_some(())?;
     let (id, user) = (str::from_utf8(id).ok()?, client.user.as_deref());
     Some((client.session?, QueueOwner::Client { id, user }))
 }

@@ -167,6 +167,7 @@ impl Oracle {
                 Session::Purge(purge) => (&purge.client, None),
                 Session::OutboxDone(_)
                 | Session::PresenceDone(_)
+                | Session::AdvanceLane(_)
                 | Session::TakeOutbox(_)
                 | Session::Notified(_)
                 | Session::HomeGone(_)

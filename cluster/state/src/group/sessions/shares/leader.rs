@@ -53,6 +53,7 @@ impl Shares {
                 origin: None,
                 assembled: None,
                 owner: None,
+                sinks: None,
             };
             Some((key, command))
         })

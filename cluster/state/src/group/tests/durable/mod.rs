@@ -7,6 +7,7 @@ mod ended_shares;
 mod lanes;
 mod late;
 mod refusals;
+mod sinks;
 
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, Overflow, Publication, QueueLimits, ReplayStep,

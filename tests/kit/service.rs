@@ -1,19 +1,21 @@
-//! An HTTP service on loopback that answers as a test tells it to, and records what it is asked.
+//! An HTTP service that answers as a test tells it to, and records what it is asked.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use flotte_tests::Authority;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
+
+use crate::Authority;
 
 #[derive(Clone)]
 pub struct Request {
     /// The request line and the headers.
     pub head: String,
     pub json: Value,
+    pub body: String,
 }
 
 #[derive(Clone)]
@@ -45,6 +47,17 @@ pub fn ok(json: Value) -> Reply {
 impl Service {
     /// With an authority, the service speaks TLS.
     pub fn start(authority: Option<&Authority>) -> Self {
+        Self::start_at(Ipv4Addr::LOCALHOST.into(), authority)
+    }
+
+    /// Starts at the address by which a node in a network namespace reaches the test.
+    pub fn start_for(node: SocketAddr) -> Self {
+        let probe = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a free port");
+        probe.connect(node).expect("a route");
+        Self::start_at(probe.local_addr().expect("it is bound").ip(), None)
+    }
+
+    fn start_at(ip: IpAddr, authority: Option<&Authority>) -> Self {
         let tls = authority.map(|authority| {
             let identity = authority.renew_server();
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -57,7 +70,7 @@ impl Service {
                     .expect("a pair"),
             )
         });
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = TcpListener::bind((ip, 0)).expect("a free port");
         let state = Arc::new(Mutex::new(State {
             behaviour: Arc::new(|_| Reply::Close),
             requests: Vec::new(),
@@ -70,7 +83,7 @@ impl Service {
         };
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                state.lock().unwrap().connections += 1;
+                state.lock().expect("no panic").connections += 1;
                 let (state, tls) = (Arc::clone(&state), tls.clone());
                 thread::spawn(move || match tls {
                     Some(tls) => serve(
@@ -89,7 +102,7 @@ impl Service {
     }
 
     pub fn answer(&self, behaviour: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
-        self.state.lock().unwrap().behaviour = Arc::new(behaviour);
+        self.state.lock().expect("no panic").behaviour = Arc::new(behaviour);
     }
 
     pub fn always(&self, reply: Reply) {
@@ -97,11 +110,11 @@ impl Service {
     }
 
     pub fn requests(&self) -> Vec<Request> {
-        self.state.lock().unwrap().requests.clone()
+        self.state.lock().expect("no panic").requests.clone()
     }
 
     pub fn connections(&self) -> usize {
-        self.state.lock().unwrap().connections
+        self.state.lock().expect("no panic").connections
     }
 }
 
@@ -118,9 +131,10 @@ fn serve(stream: impl Read + Write, state: &Mutex<State>) -> Option<()> {
         stream.read_exact(&mut body).ok()?;
         let request = Request {
             head: head.join("\n"),
+            body: String::from_utf8_lossy(&body).into(),
             json: serde_json::from_slice(&body).unwrap_or_default(),
         };
-        let mut locked = state.lock().unwrap();
+        let mut locked = state.lock().expect("no panic");
         locked.requests.push(request.clone());
         let behaviour = Arc::clone(&locked.behaviour);
         drop(locked);

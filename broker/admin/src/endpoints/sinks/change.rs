@@ -1,0 +1,185 @@
+//! Creates, changes and removes sinks.
+
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use flotte_api::sinks::SinkSettings;
+use flotte_cluster::handle::{Refused, SinkLane};
+use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::sinks::{Change, Outcome, SINKS_MAX, Sink, SinkRecord};
+use flotte_cluster::wire::AdvanceLane;
+use flotte_core::state::Shared;
+use flotte_sink::{Plan, settings_of};
+use flotte_text::visible::cut;
+use futures::future::{BoxFuture, join_all};
+use serde_json::{Map, Value, json};
+
+use super::{describe, plan_of};
+use crate::context::Context;
+use crate::endpoints::changes::{invalid, obstacle, unconfirmed, unknown};
+use crate::problem::problem;
+use crate::server::audit::Summary;
+
+const TARGETS: [&str; 3] = ["http", "postgres", "kafka"];
+/// A request may have the fields of an answer, so that an answer can be edited and sent back.
+const IGNORED: [&str; 5] = ["state", "error", "queue", "delivered", "dead"];
+/// A change is merged again if another one came between.
+const ATTEMPTS_MAX: usize = 20;
+const LANES_WITHIN: Duration = Duration::from_secs(2);
+const ERROR_CHARS_MAX: usize = 1_000;
+
+pub(crate) async fn set(
+    State(context): State<Context>,
+    Json(asked): Json<Map<String, Value>>,
+) -> Result<Response, Response> {
+    let shared = &context.shared;
+    obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
+    let name = asked
+        .get("name")
+        .and_then(Value::as_str)
+        .ok_or_else(|| invalid("`name` must be a text"))?;
+    for _ in 0..ATTEMPTS_MAX {
+        let known = shared.cluster().sink(name);
+        let (sink, plan) = merge(shared, known.as_deref(), &asked)
+            .await
+            .map_err(|why| invalid(&cut(&why, ERROR_CHARS_MAX)))?;
+        if known
+            .as_ref()
+            .is_some_and(|known| known.record.lanes != sink.record.lanes)
+        {
+            let detail = "`lanes` cannot be changed, because messages would pass each other: create another sink";
+            return Err(problem(StatusCode::CONFLICT, "Not changed", detail));
+        }
+        if commit(shared, name, Change::Set(sink.record.clone())).await? == Outcome::Done {
+            for_each_lane(shared, &sink, |lane| {
+                lane.advance(AdvanceLane {
+                    limits: Some(plan.limits(&lane.id)),
+                    ..AdvanceLane::default()
+                })
+            })
+            .await;
+            let status = known.map_or(StatusCode::CREATED, |_| StatusCode::OK);
+            // A refused request is not logged, because its address may have a password.
+            let summary = Extension(Summary(json!(asked).to_string()));
+            return Ok((status, summary, Json(describe(shared, &sink).await)).into_response());
+        }
+    }
+    Err(problem(
+        StatusCode::CONFLICT,
+        "Not changed",
+        "other requests keep changing this sink: try again",
+    ))
+}
+
+pub(crate) async fn remove(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, Response> {
+    let shared = &context.shared;
+    obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
+    let known = shared.cluster().sink(&name);
+    commit(shared, &name, Change::Remove(name.clone())).await?;
+    if let Some(sink) = known {
+        for_each_lane(shared, &sink, SinkLane::purge).await;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lays a request over the known settings, and checks the result.
+async fn merge(
+    shared: &Shared,
+    known: Option<&Sink>,
+    asked: &Map<String, Value>,
+) -> Result<(Sink, Plan), String> {
+    let mut settings = known.map(settings_of).transpose()?.unwrap_or_default();
+    let has_target = TARGETS
+        .iter()
+        .any(|kind| asked.get(*kind).is_some_and(|target| !target.is_null()));
+    if has_target {
+        (settings.http, settings.postgres, settings.kafka) = (None, None, None);
+    }
+    let mut merged = json!(settings);
+    for (field, value) in asked
+        .iter()
+        .filter(|(field, _)| !IGNORED.contains(&field.as_str()))
+    {
+        merged[field] = value.clone();
+    }
+    let settings: SinkSettings = serde_path_to_error::deserialize(merged).map_err(|error| {
+        let (path, why) = (error.path().to_string(), error.inner().to_string());
+        // The error would quote an address that stands in the place of the target, with its password.
+        let is_misplaced = TARGETS.contains(&path.as_str()) && why.starts_with("invalid type");
+        format!(
+            "`{path}`: {}",
+            if is_misplaced { "use an object" } else { &why }
+        )
+    })?;
+    let plan = plan_of(shared, settings)?;
+    let SinkSettings {
+        name,
+        topics,
+        qos0,
+        lanes,
+        paused,
+        ..
+    } = plan.settings.clone();
+    let (id, version) = known.map_or((rand::random(), 0), |known| {
+        (known.record.id, known.record.version)
+    });
+    let sink = Sink::new(SinkRecord {
+        name,
+        id,
+        version,
+        topics,
+        qos0,
+        lanes,
+        paused,
+        settings: json!(plan.settings).to_string(),
+    })?;
+    if has_target {
+        plan.check_files().await?;
+    }
+    Ok((sink, plan))
+}
+
+async fn commit(shared: &Shared, name: &str, change: Change) -> Result<Outcome, Response> {
+    Err(
+        match shared
+            .cluster()
+            .change_sink(change)
+            .await
+            .map_err(unconfirmed)?
+        {
+            outcome @ (Outcome::Done | Outcome::Conflict) => return Ok(outcome),
+            Outcome::NotFound => unknown("sink", name),
+            Outcome::Full => problem(
+                StatusCode::INSUFFICIENT_STORAGE,
+                "Too many sinks",
+                &format!("a cluster has at most {SINKS_MAX} sinks: remove one"),
+            ),
+            Outcome::Restoring => problem(
+                StatusCode::CONFLICT,
+                "Not changed",
+                "a restore is unfinished: see `flotte ctl status`",
+            ),
+        },
+    )
+}
+
+/// Makes the lanes follow a change before it is answered. If that fails, their leaders do it later.
+async fn for_each_lane(
+    shared: &Shared,
+    sink: &Sink,
+    change: impl Fn(&SinkLane) -> BoxFuture<'static, Result<(), Refused>>,
+) {
+    let changes = Vec::from_iter(
+        sink.lanes()
+            .iter()
+            .flat_map(|id| shared.cluster().sink_lane(id))
+            .map(|lane| change(&lane)),
+    );
+    let _ = tokio::time::timeout(LANES_WITHIN, join_all(changes)).await;
+}

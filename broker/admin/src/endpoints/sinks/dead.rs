@@ -1,0 +1,139 @@
+//! Lists, resends and drops the dead letters of a sink.
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use flotte_api::page::{Page, PageQuery};
+use flotte_api::sinks::{DeadLetter, Resending};
+use flotte_cluster::handle::Refused;
+use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::sinks::Sink;
+use flotte_cluster::wire::AdvanceLane;
+use flotte_core::state::Shared;
+use serde::{Deserialize, Serialize};
+
+use super::find;
+use super::state::ANSWER_WITHIN;
+use crate::context::Context;
+use crate::endpoints::changes::{invalid, obstacle, unconfirmed};
+use crate::problem::problem;
+use crate::queries::paging::{LIMIT, LIMIT_MAX, fitting};
+use crate::{erased, queries};
+
+pub(crate) async fn list(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+    Query(query): Query<PageQuery>,
+) -> Result<Json<Page<DeadLetter>>, Response> {
+    find(&context.shared, &name)?;
+    let from = query
+        .cursor
+        .filter(|text| !text.is_empty())
+        .map_or(Ok(0), |text| text.parse());
+    let from = from.map_err(|_| invalid("`cursor`: use `next` of the previous page"))?;
+    let asked = FindDead {
+        name,
+        from,
+        limit: query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX),
+    };
+    let answers = queries::ask_all_within(&context.shared, &asked, ANSWER_WITHIN)
+        .await
+        .given;
+    let detail =
+        "the session group of the dead letters has no leader that answers: see `flotte ctl groups`";
+    answers
+        .into_iter()
+        .find_map(|(_, page)| page)
+        .map(Json)
+        .ok_or_else(|| problem(StatusCode::SERVICE_UNAVAILABLE, "No answer", detail))
+}
+
+/// Claims the present dead letters for their pump. One that is refused again goes behind the claim, so nothing loops.
+pub(crate) async fn resend(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<(StatusCode, Json<Resending>), Response> {
+    let sink = find(&context.shared, &name)?;
+    advance(
+        &context.shared,
+        &sink,
+        AdvanceLane {
+            claim_messages: u64::MAX,
+            claim_bytes: u64::MAX,
+            ..AdvanceLane::default()
+        },
+    )
+    .await?;
+    Ok((
+        StatusCode::ACCEPTED,
+        Json(Resending {
+            paused: sink.record.paused,
+        }),
+    ))
+}
+
+pub(crate) async fn discard(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, Response> {
+    let sink = find(&context.shared, &name)?;
+    advance(
+        &context.shared,
+        &sink,
+        AdvanceLane {
+            discards: true,
+            ..AdvanceLane::default()
+        },
+    )
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn advance(shared: &Shared, sink: &Sink, command: AdvanceLane) -> Result<(), Response> {
+    obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
+    let lane = shared
+        .cluster()
+        .sink_lane(sink.dead_lane())
+        .map_err(unconfirmed)?;
+    let committed = tokio::time::timeout(shared.barrier_max(), lane.advance(command)).await;
+    committed
+        .unwrap_or(Err(Refused::TimedOut))
+        .map_err(unconfirmed)
+}
+
+/// Asks for a page of dead letters. Only their leader has an answer.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FindDead {
+    name: String,
+    from: u64,
+    limit: usize,
+}
+
+impl queries::Query for FindDead {
+    const NAME: &'static str = "dead_letters";
+    type Answer = Option<Page<DeadLetter>>;
+
+    async fn answer(self, context: Context) -> Self::Answer {
+        let cluster = context.shared.cluster();
+        let lane = cluster
+            .sink_lane(cluster.sink(&self.name)?.dead_lane())
+            .ok()
+            .filter(|lane| lane.is_led())?;
+        let read = move || {
+            let copies = lane.page(self.from, self.limit + 1, u64::MAX);
+            // A read error stops the node.
+            let (items, _) = fitting(
+                copies
+                    .iter()
+                    .take(self.limit)
+                    .map_while(|copy| flotte_sink::dead_letter(copy.message.as_ref()?).ok()),
+            );
+            let next = copies
+                .get(items.len())
+                .map(|copy| copy.sequence.to_string());
+            Page::of_one_node(items, next)
+        };
+        erased::spawn_blocking(read).await.ok()
+    }
+}

@@ -1,0 +1,112 @@
+//! The API for sinks. Every node has their settings, and the leaders of their lanes know their state.
+
+pub(crate) mod change;
+pub(crate) mod dead;
+pub(crate) mod metrics;
+pub(crate) mod state;
+pub(crate) mod why;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::response::Response;
+use flotte_api::page::{Page, PageQuery};
+use flotte_api::sinks::{self as api, SinkSettings, SinkTest};
+use flotte_cluster::sinks::{SINKS_MAX, Sink};
+use flotte_core::state::Shared;
+use flotte_sink::{Plan, Secrets, settings_of};
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::changes::unknown;
+use crate::context::Context;
+use crate::queries;
+use state::describe;
+
+const TEST_WITHIN: Duration = Duration::from_secs(8);
+
+pub(crate) async fn list(
+    State(context): State<Context>,
+    Query(query): Query<PageQuery>,
+) -> Json<Page<api::Sink>> {
+    let (mut sinks, limit) = (
+        context.shared.cluster().sinks(),
+        query.limit.unwrap_or(SINKS_MAX).max(1),
+    );
+    sinks.retain(|sink| Some(&sink.record.name) > query.cursor.as_ref());
+    let next = (sinks.len() > limit).then(|| sinks[limit - 1].record.name.clone());
+    let items = join_all(
+        sinks
+            .iter()
+            .take(limit)
+            .map(|sink| describe(&context.shared, sink)),
+    )
+    .await;
+    Json(Page::of_one_node(items, next))
+}
+
+pub(crate) async fn show(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<Json<api::Sink>, Response> {
+    let sink = find(&context.shared, &name)?;
+    Ok(Json(describe(&context.shared, &sink).await))
+}
+
+/// This node sends an empty batch. The others check their files, because each of them may come to lead a lane.
+pub(crate) async fn test(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<Json<SinkTest>, Response> {
+    let sink = find(&context.shared, &name)?;
+    let tested = async {
+        plan_of(&context.shared, settings_of(&sink)?)?
+            .test(TEST_WITHIN)
+            .await?;
+        let mut answers = queries::ask_all(&context.shared, &CheckFiles { name })
+            .await
+            .given
+            .into_iter();
+        answers.try_for_each(|(node, checked)| checked.map_err(|why| format!("node {node}: {why}")))
+    };
+    let error = tested.await.err();
+    Ok(Json(SinkTest {
+        ok: error.is_none(),
+        error,
+    }))
+}
+
+/// Asks a node whether it can use the files of a sink.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CheckFiles {
+    name: String,
+}
+
+impl queries::Query for CheckFiles {
+    const NAME: &'static str = "sink_files";
+    type Answer = Result<(), String>;
+
+    async fn answer(self, context: Context) -> Self::Answer {
+        let sink = context
+            .shared
+            .cluster()
+            .sink(&self.name)
+            .ok_or("it does not know the sink")?;
+        plan_of(&context.shared, settings_of(&sink)?)?
+            .check_files()
+            .await
+    }
+}
+
+fn find(shared: &Shared, name: &str) -> Result<Arc<Sink>, Response> {
+    shared
+        .cluster()
+        .sink(name)
+        .ok_or_else(|| unknown("sink", name))
+}
+
+fn plan_of(shared: &Shared, settings: SinkSettings) -> Result<Plan, String> {
+    Plan::new(settings, Secrets(shared.config.sinks.secrets_dir.clone()))
+}

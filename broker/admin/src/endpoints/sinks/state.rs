@@ -1,0 +1,134 @@
+//! Gathers the state of a sink from the replicas of its lanes.
+
+use std::time::Duration;
+
+use flotte_api::sinks::{self as api, SinkQueue, SinkSettings, SinkState};
+use flotte_cluster::sinks::Sink;
+use flotte_core::state::Shared;
+use flotte_sink::settings_of;
+use serde::{Deserialize, Serialize};
+
+use crate::context::Context;
+use crate::queries;
+
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// Asks a node about the lanes of a sink.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FindLanes {
+    name: String,
+}
+
+/// What one replica knows about a lane.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Lane {
+    is_led: bool,
+    queue: SinkQueue,
+    delivered: u64,
+}
+
+impl queries::Query for FindLanes {
+    const NAME: &'static str = "sink_lanes";
+    /// The lanes in their order, and the error of one.
+    type Answer = (Vec<Option<Lane>>, Option<String>);
+
+    async fn answer(self, context: Context) -> Self::Answer {
+        let cluster = context.shared.cluster();
+        let Some(sink) = cluster.sink(&self.name) else {
+            return Default::default();
+        };
+        let lanes = sink.lanes().iter().map(|id| {
+            let lane = cluster.sink_lane(id).ok()?;
+            let view = lane.view()?;
+            let queue = SinkQueue {
+                messages: view.end - view.first,
+                bytes: view.bytes,
+                messages_max: None,
+                lag_ms: view.lag_ms,
+                overflowed: view.overflowed,
+            };
+            Some(Lane {
+                is_led: lane.is_led(),
+                queue,
+                delivered: view.delivered,
+            })
+        });
+        (lanes.collect(), context.sink_outages.error_of(&sink))
+    }
+}
+
+pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
+    let name = sink.record.name.clone();
+    let answers = queries::ask_all_within(shared, &FindLanes { name: name.clone() }, ANSWER_WITHIN)
+        .await
+        .given;
+    let mut error = answers
+        .iter()
+        .find_map(|(node, (_, error))| Some(format!("{} (at node {node})", error.as_ref()?)));
+    let settings = settings_of(sink).unwrap_or(SinkSettings {
+        name,
+        ..SinkSettings::default()
+    });
+    let messages_max = settings
+        .queue_max_messages
+        .map(|max| u64::from(max) * u64::from(settings.lanes));
+    let (mut queue, mut delivered, mut dead) = (
+        SinkQueue {
+            messages_max,
+            ..SinkQueue::default()
+        },
+        0,
+        0,
+    );
+    for (at, id) in sink.lanes().iter().enumerate() {
+        let replicas = answers.iter().filter_map(|(_, (lanes, _))| *lanes.get(at)?);
+        let lane = replicas
+            .max_by_key(|lane| (lane.is_led, lane.delivered))
+            .unwrap_or_default();
+        if !lane.is_led {
+            error.get_or_insert(
+                "the session group of a lane has no leader that answers: see `flotte ctl groups`"
+                    .into(),
+            );
+        }
+        delivered += lane.delivered;
+        if id == sink.dead_lane() {
+            dead = lane.queue.messages;
+            continue;
+        }
+        queue.messages += lane.queue.messages;
+        queue.bytes += lane.queue.bytes;
+        queue.overflowed += lane.queue.overflowed;
+        queue.lag_ms = queue.lag_ms.max(lane.queue.lag_ms);
+    }
+    let state = match error {
+        _ if sink.record.paused => SinkState::Paused,
+        Some(_) => SinkState::Down,
+        None => SinkState::Up,
+    };
+    api::Sink {
+        settings,
+        state,
+        error,
+        queue,
+        delivered,
+        dead,
+    }
+}
+
+/// One sentence for each sink that this node cannot deliver.
+pub(crate) fn problems(context: &Context) -> impl Iterator<Item = String> {
+    context
+        .shared
+        .cluster()
+        .sinks()
+        .into_iter()
+        .filter_map(|sink| {
+            // Backticks are formatting in a sentence, and the error may quote a client.
+            let why = context.sink_outages.error_of(&sink)?.replace('`', "'");
+            Some(format!(
+                "the sink {} is down ({why}): see `flotte ctl sinks`",
+                sink.record.name
+            ))
+        })
+}

@@ -1,0 +1,100 @@
+//! Explains whether the sink `$sink/NAME` gets the messages of a topic.
+
+use flotte_api::sinks::{SinkQueue, SinkState};
+use flotte_api::why::{Stage, Step, Verdict, Why};
+use flotte_cluster::sinks::{LaneId, PREFIX};
+use flotte_core::state::Shared;
+use flotte_mqtt::topic::TopicName;
+
+use super::describe;
+
+/// Returns `None` unless `client` names a sink or one of its lanes.
+pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) -> Option<Why> {
+    let name = LaneId::parse(client.as_bytes())
+        .map(|lane| lane.sink)
+        .or(client.strip_prefix(PREFIX))?;
+    let sink = shared.cluster().sink(name)?;
+    let (now, filter) = (describe(shared, &sink).await, sink.filter_of(topic));
+    let subscription = match filter.map(|filter| filter.as_str()) {
+        Some(filter) if sink.record.qos0 => {
+            (Verdict::Ok, format!("The filter `{filter}` matches."))
+        }
+        Some(filter) => (
+            Verdict::Warn,
+            format!("The filter `{filter}` matches, but the sink takes QoS 0 only with `qos0`."),
+        ),
+        None => (
+            Verdict::Stop,
+            "No filter in `topics` of the sink matches.".into(),
+        ),
+    };
+    let SinkQueue {
+        messages,
+        overflowed,
+        ..
+    } = now.queue;
+    let queue = format!("{messages} messages wait, and full lanes have dropped {overflowed}.");
+    let delivery = match now.state {
+        SinkState::Paused => (
+            Verdict::Warn,
+            format!("The sink is paused: see `flotte ctl sinks resume {name}`."),
+        ),
+        SinkState::Down => (
+            Verdict::Warn,
+            format!(
+                "The sink is down: {}.",
+                now.error.unwrap_or_default().replace('`', "'")
+            ),
+        ),
+        SinkState::Up if now.dead > 0 => (
+            Verdict::Warn,
+            format!(
+                "{} messages were refused: see `flotte ctl sinks dead {name}`.",
+                now.dead
+            ),
+        ),
+        SinkState::Up => (
+            Verdict::Ok,
+            format!("The target has taken {} messages.", now.delivered),
+        ),
+    };
+    let steps = [
+        (
+            Stage::Rule,
+            (
+                Verdict::Ok,
+                "Access rules apply to the publisher, but not to a sink.".into(),
+            ),
+        ),
+        (Stage::Subscription, subscription),
+        (
+            Stage::Node,
+            (Verdict::Ok, "Every node routes to every sink.".into()),
+        ),
+        (
+            Stage::Queue,
+            (
+                if overflowed > 0 {
+                    Verdict::Warn
+                } else {
+                    Verdict::Ok
+                },
+                queue,
+            ),
+        ),
+        (Stage::Delivery, delivery),
+    ];
+    let steps = steps.map(|(stage, (verdict, text))| Step {
+        stage,
+        verdict,
+        findings: vec![text.clone()],
+        text,
+    });
+    Some(Why {
+        client_id: client.into(),
+        topic: topic.as_str().into(),
+        gets: filter.is_some(),
+        reasons: steps.iter().map(|step| step.text.clone()).collect(),
+        steps: steps.into(),
+    })
+}

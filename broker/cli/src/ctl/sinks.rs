@@ -1,0 +1,207 @@
+//! `flotte ctl sinks`: lists and changes the sinks of the cluster.
+
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use flotte_api::Exit;
+use flotte_api::output::note;
+use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkTest};
+use flotte_text::text_file;
+use flotte_text::visible::{Visible, cut};
+use serde_json::{Map, Value, json};
+
+use super::backup::transfer::file_error;
+use super::http::{Api, CtlError, path_segment};
+use super::objects::{CHANGE_MAX, Named, bad_file, remove};
+use super::show::duration;
+use super::table::Table;
+use super::{list, pretty, write};
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const PAYLOAD_CHARS_MAX: usize = 40;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SinksCommand {
+    /// List the sinks with their state (the default).
+    List,
+    /// One sink, with its settings.
+    Show(Named),
+    /// Create or change a sink. What is not given stays.
+    Set {
+        /// The name of the sink.
+        name: String,
+        /// A file with the settings as a JSON object; `-` reads standard input.
+        #[arg(long)]
+        file: PathBuf,
+    },
+    /// Stop sending. Messages wait in the queue.
+    Pause(Named),
+    /// Send again after a pause or a restore.
+    Resume(Named),
+    /// Connect to the target, and send an empty batch. Exits with 1 if that fails.
+    Test(Named),
+    /// List the messages that the target has refused.
+    Dead {
+        /// The name of the sink.
+        name: String,
+        /// Delete them instead.
+        #[arg(long)]
+        drop: bool,
+    },
+    /// Send the dead letters again.
+    Resend(Named),
+    /// Remove a sink, with its queue and its dead letters.
+    Remove(Named),
+}
+
+pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Result<Exit, CtlError> {
+    let path = |name: &str, rest: &str| format!("/sinks/{}{rest}", path_segment(name));
+    let get = |name: &str| api.get::<Sink>(&path(name, ""), &[]);
+    let post = |body: Value| {
+        let sink: Sink = api.post_within("/sinks", &body, CHANGE_MAX)?;
+        Ok::<_, CtlError>((json!(sink), table(&[sink])))
+    };
+    let pause = |name: &str, paused: bool| {
+        post(json!({ "name": get(name)?.settings.name, "paused": paused }))
+    };
+    let (answer, text) = match command.unwrap_or(SinksCommand::List) {
+        SinksCommand::List => return list(api, json, "/sinks", None, table),
+        SinksCommand::Show(Named { name }) => {
+            let sink = get(&name)?;
+            let settings = pretty(&json!(sink.settings));
+            (json!(sink), format!("{}\n{settings}", table(&[sink])))
+        }
+        SinksCommand::Set { name, file } => {
+            let mut settings = read(&file).map_err(|why| bad_file(&file, why))?;
+            if let Some(other) = settings
+                .insert("name".into(), json!(name))
+                .filter(|other| *other != name)
+            {
+                return Err(bad_file(
+                    &file,
+                    format!("it is for the sink {other}: change or remove its `name`"),
+                ));
+            }
+            post(settings.into())?
+        }
+        SinksCommand::Pause(Named { name }) => pause(&name, true)?,
+        SinksCommand::Resume(Named { name }) => pause(&name, false)?,
+        SinksCommand::Test(Named { name }) => {
+            let tested: SinkTest = api.post(&path(&name, "/test"), &json!({}))?;
+            if let Some(why) = &tested.error {
+                json.then(|| write(&pretty(&json!(tested)))).transpose()?;
+                return Err(file_error(&name, why, Exit::Refused));
+            }
+            (json!(tested), "the target accepts the sink\n".into())
+        }
+        SinksCommand::Dead { name, drop: false } => {
+            return list(api, json, &path(&name, "/dead"), None, dead_table);
+        }
+        SinksCommand::Dead { name, drop: true } => {
+            api.delete_within(&path(&name, "/dead"), CHANGE_MAX)?;
+            (
+                json!({ "name": name, "dropped": true }),
+                "the dead letters are deleted\n".into(),
+            )
+        }
+        SinksCommand::Resend(Named { name }) => {
+            let resending: Resending =
+                api.post_within(&path(&name, "/dead"), &json!({}), CHANGE_MAX)?;
+            if resending.paused {
+                note("the sink is paused: see `flotte ctl sinks resume`");
+            }
+            (
+                json!(resending),
+                "the dead letters will be sent again\n".into(),
+            )
+        }
+        SinksCommand::Remove(Named { name }) => return remove(api, json, "sink", &name),
+    };
+    write(&if json { pretty(&answer) } else { text })?;
+    Ok(Exit::Done)
+}
+
+fn read(path: &Path) -> Result<Map<String, Value>, String> {
+    let text = if path == "-" {
+        io::read_to_string(io::stdin().take(FILE_BYTES_MAX + 1))
+            .map_err(|error| error.to_string())?
+    } else {
+        text_file::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string())?
+    };
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("it has more than {FILE_BYTES_MAX} bytes"));
+    }
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .map_err(|error| format!("not a JSON object: {error}"))
+}
+
+/// One line for each sink, and then their errors.
+fn table(sinks: &[Sink]) -> String {
+    let mut table = Table::new(&[
+        "NAME",
+        "STATE",
+        "TARGET",
+        "QUEUE",
+        "LAG",
+        "DELIVERED",
+        "DEAD",
+        "OVERFLOWED",
+    ]);
+    let mut errors = String::new();
+    for Sink {
+        settings,
+        state,
+        error,
+        queue,
+        delivered,
+        dead,
+    } in sinks
+    {
+        let target = match (&settings.http, &settings.postgres, &settings.kafka) {
+            (Some(http), ..) => http.url.clone(),
+            (_, Some(postgres), _) => postgres.url.clone(),
+            (.., Some(kafka)) => format!("kafka:{}", kafka.topic),
+            _ => "-".into(),
+        };
+        let state = json!(state).as_str().unwrap_or_default().into();
+        table.push(vec![
+            settings.name.clone(),
+            state,
+            target,
+            queue.messages.to_string(),
+            duration(queue.lag_ms / 1_000),
+            delivered.to_string(),
+            dead.to_string(),
+            queue.overflowed.to_string(),
+        ]);
+        errors.extend(
+            error
+                .iter()
+                .map(|error| format!("\n{}: {}\n", Visible(&settings.name), Visible(error))),
+        );
+    }
+    table.text() + &errors
+}
+
+fn dead_table(letters: &[DeadLetter]) -> String {
+    let mut table = Table::new(&["ID", "CLIENT", "TOPIC", "PAYLOAD", "REASON"]);
+    for DeadLetter {
+        record,
+        reason,
+        bytes,
+    } in letters.iter().cloned()
+    {
+        let payload = record.payload.map_or(format!("({bytes} bytes)"), |text| {
+            cut(&text, PAYLOAD_CHARS_MAX)
+        });
+        table.push(vec![
+            record.id,
+            record.clientid,
+            record.topic,
+            payload,
+            reason,
+        ]);
+    }
+    table.text()
+}

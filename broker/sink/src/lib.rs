@@ -1,0 +1,26 @@
+//! Sinks: sends the lanes of the session groups that this node leads to their targets. It keeps no state that another node would
+//! need, because a message leaves its lane only after the target has taken it.
+//!
+//! ```text
+//!  supervisor --starts--> pump (one for each lane) --batch--> target: HTTP, PostgreSQL or Kafka
+//!                          |  claims, settles                  |
+//!                          v                                   v refuses a record
+//!                         lane                                the lane of dead letters
+//! ```
+
+mod batch;
+mod outages;
+mod pace;
+mod plan;
+mod pump;
+mod record;
+mod secrets;
+mod supervisor;
+mod target;
+mod template;
+
+pub use outages::Outages;
+pub use plan::{Plan, settings_of};
+pub use record::dead_letter;
+pub use secrets::Secrets;
+pub use supervisor::run;

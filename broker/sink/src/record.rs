@@ -1,0 +1,72 @@
+//! Turns the messages of a lane into records.
+
+use std::io;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
+use flotte_api::retained::MessageProperties;
+use flotte_api::sinks::{DeadLetter, SinkRecord};
+use flotte_cluster::handle::Stored;
+use flotte_cluster::wire::{Publication, Stamp};
+use prost::Message as _;
+
+/// A list shows this much of a payload, and no larger properties.
+const LISTED_BYTES_MAX: usize = 64 << 10;
+
+/// A message of a lane.
+#[derive(Debug, Default)]
+pub(crate) struct Stamped {
+    pub stamp: Stamp,
+    pub message: Publication,
+}
+
+impl Stamped {
+    pub fn new(mut message: Publication) -> io::Result<Self> {
+        let stamp = Stamp::decode_length_delimited(&mut message.properties)?;
+        Ok(Self { stamp, message })
+    }
+
+    /// It begins with the time, so that a database adds new ids at the end of its index.
+    pub fn id(&self) -> String {
+        let mut id = String::with_capacity(32);
+        HEXLOWER.encode_append(&self.stamp.time_ms.to_be_bytes()[2..], &mut id);
+        HEXLOWER.encode_append(&self.stamp.random, &mut id);
+        id
+    }
+
+    pub fn record(&self) -> SinkRecord {
+        let Self { stamp, message } = self;
+        // PostgreSQL allows no null character in a text.
+        let text = str::from_utf8(&message.payload)
+            .ok()
+            .filter(|text| !text.contains('\0'));
+        let properties = Some(&message.properties).filter(|bytes| !bytes.is_empty());
+        SinkRecord {
+            id: self.id(),
+            topic: String::from_utf8_lossy(&message.topic).into(),
+            clientid: stamp.client.clone(),
+            username: stamp.user.clone(),
+            qos: message.qos,
+            retain: message.retain,
+            timestamp: stamp.time_ms,
+            payload: text.map(Into::into),
+            payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
+            properties: properties.and_then(|bytes| MessageProperties::decode(bytes)),
+        }
+    }
+}
+
+/// Describes a message in the lane of dead letters. Fails on a disk error.
+pub fn dead_letter(stored: &Stored) -> io::Result<DeadLetter> {
+    let bytes = stored.payload_bytes();
+    let mut one = Stamped::new(stored.publication_part(0..bytes.min(LISTED_BYTES_MAX))?)?;
+    if one.message.properties.len() > LISTED_BYTES_MAX {
+        one.message.properties.clear();
+    }
+    Ok(DeadLetter {
+        record: one.record(),
+        reason: one.stamp.reason,
+        bytes: bytes as u64,
+    })
+}

@@ -1,0 +1,194 @@
+//! The sinks of the cluster, and access to their lanes.
+
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_sinks::{Change, MatchedLane, Outcome, Sink};
+use flotte_cluster_state::group::{LaneView, PageSize, QueueWatcher, QueuedCopy};
+use flotte_cluster_steps::refused::Refused;
+use flotte_mqtt::topic::TopicName;
+use flotte_proto::session_command::Command;
+use flotte_proto::{
+    AdvanceLane, ChangeSink, Enqueue, EnqueueReply, Publication, Purge, SinkCopies, SinkReply,
+    meta_command,
+};
+use futures::future::BoxFuture;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use super::Cluster;
+use crate::runtime::{Incarnation, Message, Node};
+
+/// One lane of a sink, for one incarnation. Any node can change it, and a node with a replica can read it.
+pub struct SinkLane {
+    node: Arc<Node>,
+    incarnation: Arc<Incarnation>,
+    pub group: GroupId,
+    pub id: Bytes,
+}
+
+impl Cluster {
+    /// Takes no lock.
+    #[inline]
+    pub fn has_sinks(&self) -> bool {
+        self.node.meta.has_sinks()
+    }
+
+    /// All sinks, sorted by name.
+    pub fn sinks(&self) -> Vec<Arc<Sink>> {
+        self.node.meta.read().sinks().iter().cloned().collect()
+    }
+
+    pub fn sink(&self, name: &str) -> Option<Arc<Sink>> {
+        self.node.meta.read().sinks().get(name).cloned()
+    }
+
+    /// Waits until sinks may have changed since the last call. Supports only one caller.
+    pub async fn sinks_changed(&self) {
+        self.node.meta.sinks_changed().await;
+    }
+
+    /// The lanes that take a message. [`Cluster::route_epoch`] covers them.
+    #[inline]
+    pub fn matching_lanes(&self, topic: &TopicName, publisher: &[u8]) -> Vec<MatchedLane> {
+        if !self.has_sinks() {
+            return Vec::new();
+        }
+        let meta = self.node.meta.read();
+        meta.sinks()
+            .matching(topic, publisher, meta.settings().session_groups)
+    }
+
+    /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
+    pub async fn change_sink(&self, change: Change) -> Result<Outcome, Refused> {
+        let command = meta_command::Command::ChangeSink(ChangeSink {
+            change: Some(change),
+        });
+        let reply = SinkReply::decode(self.commit_everywhere(command).await?);
+        Ok(reply.map_err(|_| Refused::NotServing)?.outcome())
+    }
+
+    pub fn sink_lane(&self, id: &Bytes) -> Result<SinkLane, Refused> {
+        let incarnation = self.incarnation()?;
+        Ok(SinkLane {
+            node: Arc::clone(&self.node),
+            group: incarnation.group_of(id),
+            incarnation,
+            id: id.clone(),
+        })
+    }
+}
+
+impl SinkLane {
+    /// Tells whether this node must send the lane's messages: it leads the group, and holds the lease.
+    pub fn is_led(&self) -> bool {
+        let node = &self.node;
+        let leader = node
+            .groups
+            .read()
+            .get(&self.group)
+            .and_then(|replica| replica.group.leader());
+        leader == Some(node.id)
+            && node.lease.held()
+            && !self.incarnation.tasks.end.is_cancelled()
+            && node
+                .machine_of(self.group)
+                .is_some_and(|machine| !machine.read().is_loading())
+    }
+
+    /// `None` without a local replica.
+    pub fn view(&self) -> Option<LaneView> {
+        let machine = self.node.machine_of(self.group)?;
+        let now_ms = machine.time().now_ms();
+        Some(machine.read().sink_lane(&self.id, now_ms))
+    }
+
+    /// The copies from a number on, claimed or not.
+    pub fn page(&self, from: u64, copies: usize, bytes: u64) -> Vec<QueuedCopy> {
+        let machine = self.node.machine_of(self.group);
+        machine.map_or(Vec::new(), |machine| {
+            machine
+                .read()
+                .sink_page(&self.id, from, PageSize::new(copies, bytes))
+        })
+    }
+
+    /// Notifies `watcher` of each change, until [`SinkLane::unwatch`].
+    pub fn watch(&self, watcher: Weak<dyn QueueWatcher>) {
+        self.node
+            .remote
+            .watchers(self.group)
+            .insert(&self.id, 0, watcher);
+    }
+
+    pub fn unwatch(&self) {
+        self.node.remote.watchers(self.group).remove(&self.id, 0);
+    }
+
+    /// Proposes a command at once. Calls take effect in order. Resolves when it is committed, and applied in a local replica.
+    pub fn advance(&self, command: AdvanceLane) -> BoxFuture<'static, Result<(), Refused>> {
+        self.propose(Command::AdvanceLane(AdvanceLane {
+            lane: self.id.clone(),
+            ..command
+        }))
+    }
+
+    /// Ends the lane of a removed sink.
+    pub fn purge(&self) -> BoxFuture<'static, Result<(), Refused>> {
+        self.propose(Command::Purge(Purge {
+            client: self.id.clone(),
+            ..Purge::default()
+        }))
+    }
+
+    /// Copies a message of the lane `from` into this one. Resolves to `false` if there is no room. A full disk is no obstacle,
+    /// because the lane that waits would free it.
+    pub fn add(
+        &self,
+        from: &SinkLane,
+        message: Publication,
+        stamp: Bytes,
+    ) -> BoxFuture<'static, Result<bool, Refused>> {
+        let copies = SinkCopies {
+            lanes: vec![self.id.clone()],
+            stamp,
+            only: true,
+            replaces: from.id == self.id,
+        };
+        let enqueue = Enqueue {
+            message: Some(message),
+            publisher: from.id.clone(),
+            sinks: Some(Box::new(copies)),
+            ..Enqueue::default()
+        };
+        let (done, reply) = oneshot::channel();
+        let done = Box::new(|reply: EnqueueReply| {
+            _ = done.send(!(reply.refused || reply.unmatched || reply.overtaken))
+        });
+        // No backpressure is needed: a lane has one batch in flight.
+        self.incarnation.enqueuing.enqueue(
+            self.group,
+            Message {
+                enqueue,
+                since: Instant::now(),
+                progress: None,
+                done,
+            },
+        );
+        Box::pin(async { reply.await.map_err(|_| Refused::NotServing) })
+    }
+
+    fn propose(&self, command: Command) -> BoxFuture<'static, Result<(), Refused>> {
+        let reply = self.incarnation.proposers.session(self.group, command);
+        let (node, group) = (Arc::clone(&self.node), self.group);
+        Box::pin(async move {
+            let (index, _) = reply.await?;
+            if node.machine_of(group).is_some() {
+                node.replica_at(group, index).await;
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,152 @@
+//! The queue of a sink's lane. Its session is always offline. A *claim* marks copies as sent, so that they keep their numbers.
+
+use std::sync::Arc;
+
+use flotte_cluster_sinks::LaneId;
+use flotte_proto::{AdvanceLane, Fate, Publication, QueueLimits, SinkCopies};
+
+use super::loading::UNLIMITED;
+use super::queue::{Ids, QueueEntry, Stage};
+use super::{Enqueued, PageSize, QueuedCopy, SessionNo, Sessions, Stored, Sums};
+
+/// A lane at one moment. Its copies have the numbers from `first` to before `end`.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LaneView {
+    pub first: u64,
+    pub claimed_end: u64,
+    pub end: u64,
+    pub bytes: u64,
+    pub overflowed: u64,
+    pub delivered: u64,
+    /// The age of the oldest copy, and that of the oldest unclaimed one.
+    pub lag_ms: u64,
+    pub unclaimed_lag_ms: u64,
+    pub limits: QueueLimits,
+}
+
+impl Sessions {
+    pub(in crate::group) fn lane_view(&self, number: SessionNo, now_ms: u64) -> Option<LaneView> {
+        let session = self.get(number)?;
+        let queue = &session.queue;
+        let age_ms = |sequence| {
+            Some(now_ms.saturating_sub(queue.copy(sequence)?.message.as_ref()?.since_ms()))
+        };
+        Some(LaneView {
+            first: queue.first(),
+            claimed_end: queue.sent_end(),
+            end: queue.end(),
+            bytes: queue.bytes(),
+            overflowed: queue.overflowed(),
+            delivered: 0,
+            lag_ms: age_ms(queue.first()).unwrap_or(0),
+            unclaimed_lag_ms: age_ms(queue.sent_end()).unwrap_or(0),
+            limits: session.limits,
+        })
+    }
+
+    pub(in crate::group) fn lane_page(
+        &self,
+        number: SessionNo,
+        from: u64,
+        size: PageSize,
+    ) -> Option<Vec<QueuedCopy>> {
+        Some(self.get(number)?.queue.page(
+            from,
+            &QueueLimits {
+                window: u32::MAX,
+                ..UNLIMITED
+            },
+            size,
+        ))
+    }
+
+    /// Adds a stamped copy to each lane.
+    pub(in crate::group) fn enqueue_in_lanes(
+        &mut self,
+        message: &Publication,
+        copies: &SinkCopies,
+        lanes: &[SessionNo],
+        now_ms: u64,
+    ) -> Enqueued {
+        let properties = if message.properties.is_empty() {
+            copies.stamp.clone()
+        } else {
+            [&copies.stamp[..], &message.properties].concat().into()
+        };
+        let stamped = Publication {
+            properties,
+            ..message.clone()
+        };
+        let stored = Arc::new(Stored::with_files(&stamped, now_ms, &mut self.files));
+        let (mut result, ceiling) = (Enqueued::default(), self.ceiling(now_ms));
+        for number in lanes {
+            let Some(session) = self.get(*number) else {
+                continue;
+            };
+            // A dead letter without room stays in its first lane. So it must not count as dropped.
+            let is_dead = LaneId::is_dead(&session.client);
+            let is_full = || {
+                session.queue.is_full_for(
+                    stored.held_bytes(),
+                    &ceiling.narrow(session.limits, &session.queue, || true),
+                )
+            };
+            if is_dead && !copies.replaces && session.queue.len() > 0 && is_full() {
+                result.is_refused = true;
+                continue;
+            }
+            result.updates.push(Arc::clone(&session.client));
+            let copy = QueueEntry {
+                message: Some(Arc::clone(&stored)),
+                ids: Ids::None,
+                qos: 1,
+                retain: message.retain,
+                stage: Stage::Waiting,
+                is_assigned: is_dead,
+            };
+            self.push(number.0, copy, ceiling, now_ms, &mut result);
+        }
+        result
+    }
+
+    /// Returns the number of copies that are newly delivered.
+    pub(in crate::group) fn advance_lane(
+        &mut self,
+        number: SessionNo,
+        command: &AdvanceLane,
+    ) -> u64 {
+        let Some(session) = self.all.get_mut(number.0) else {
+            return 0;
+        };
+        self.sums.subtract(Sums::of(session));
+        session.limits = command.limits.unwrap_or(session.limits);
+        let (queue, mut delivered) = (&mut session.queue, 0);
+        for run in &command.settled {
+            // A lane is settled from its front, and only as far as it is claimed.
+            if run.first <= queue.first() && run.first + u64::from(run.count) <= queue.sent_end() {
+                let before = queue.first();
+                queue.settle(run.first, run.count, run.fate(), &mut self.counts);
+                delivered += (queue.first() - before) * u64::from(run.fate() == Fate::Delivered);
+            }
+        }
+        let (mut end, mut bytes) = (queue.first(), 0);
+        while end < queue.end()
+            && end - queue.first() < command.claim_messages
+            && bytes < command.claim_bytes
+        {
+            (end, bytes) = (end + 1, bytes + queue.bytes_of(end));
+        }
+        queue.note_sent(end);
+        if command.discards {
+            queue.note_sent(queue.end());
+            queue.settle(
+                queue.first(),
+                queue.len(),
+                Fate::Undeliverable,
+                &mut self.counts,
+            );
+        }
+        self.sums.add(Sums::of(session));
+        delivered
+    }
+}

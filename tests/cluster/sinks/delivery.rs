@@ -1,0 +1,195 @@
+//! What reaches a target, also when it hangs or refuses.
+
+use std::time::{Duration, Instant};
+
+use flotte_tests::Version::V5;
+use flotte_tests::service::Reply;
+use flotte_tests::wire::prop;
+use flotte_tests::{Client, Launch, admin, block_on, props, publish, will};
+use serde_json::{Value, json};
+
+use super::{Hook, column, sinks};
+use crate::backup::guest;
+use crate::common::{ctl, durable, publish_numbers, take};
+
+#[test]
+fn each_kind_of_message_gives_one_record_beside_a_subscriber() {
+    let launch = Launch::new("one")
+        .env("FLOTTE_SYS__PRESENCE", true)
+        .env("FLOTTE_AUTH__CLUSTER", "{}")
+        .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1);
+    let node = launch.device_topics("t/{client}/cmd").start();
+    let user =
+        json!({ "name": "ann", "password": "a long secret", "rules": [{ "effect": "allow" }] });
+    assert_eq!(
+        admin::post(node.admin(), "/api/v1/users", &user)
+            .expect("an answer")
+            .0,
+        201
+    );
+    let all = Hook::add(
+        &node,
+        json!({ "topics": ["t/#", "t/+", "$SYS/presence/d"], "qos0": true }),
+    );
+    let reliable = Hook::add(&node, json!({ "topics": ["#"] }));
+    let large = "x".repeat(700_000);
+    block_on(async {
+        let login = |id| durable(V5, id).username("ann").password("a long secret");
+        let mut reader = Client::connect(node.mqtt(), V5, login("reader")).await;
+        reader.subscribe("t/2", 1).await;
+        let mut device = Client::connect(
+            node.mqtt(),
+            V5,
+            login("d").will(will("t/will", "gone").qos(1)),
+        )
+        .await;
+        all.records(1);
+        device.publish(publish("t/0")).await;
+        device
+            .publish(
+                publish("t/1")
+                    .qos1(1)
+                    .payload([0, 1])
+                    .props(props().u32(prop::MESSAGE_EXPIRY, 600).user("k", "v")),
+            )
+            .await;
+        device.publish(publish("t/2").qos2(2).payload(&large)).await;
+        device
+            .publish(publish("t/other/cmd").qos1(3).retain().payload("\"\n"))
+            .await;
+        assert_eq!(take(&mut reader, 1).await[0].payload(), large.as_bytes());
+        device.cut();
+    });
+    let records = reliable.records(4);
+    assert_eq!(
+        column(&records, "topic"),
+        ["t/1", "t/2", "t/other/cmd", "t/will"]
+    );
+    assert_eq!(column(&records, "qos"), [1, 2, 1, 1]);
+    assert_eq!(column(&records, "retain"), [false, false, true, false]);
+    assert!(
+        column(&records, "payload") == [Value::Null, json!(large), json!("\"\n"), json!("gone")]
+    );
+    assert_eq!(records[0]["payload_base64"], "AAE=");
+    assert_eq!(
+        records[0]["properties"]["user_properties"],
+        json!([{ "name": "k", "value": "v" }])
+    );
+    let more = all.records(7);
+    assert_eq!(
+        (column(&more, "username"), column(&more, "clientid")),
+        (vec![json!("ann"); 7], vec![json!("d"); 7])
+    );
+    assert!(
+        records
+            .iter()
+            .all(|one| more.contains(one) && one["id"].as_str().map(str::len) == Some(32))
+    );
+    all.wait(&node, "/delivered", 7);
+    assert!(!ctl(node.admin(), &["sessions"]).0.contains("$sink"));
+}
+
+#[test]
+fn a_failing_target_holds_up_nobody_and_gets_the_same_ids_again() {
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "timeout_ms": 300 }));
+    let other = Hook::add(&node, json!({ "topics": [hook.topic("#")] }));
+    hook.service.always(Reply::Stall(""));
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..3_000).await });
+    other.expect(0..3_000);
+    let down = hook.wait(&node, "/state", "down");
+    assert!(
+        down["queue"]["messages"] == 3_000
+            && down["error"]
+                .to_string()
+                .contains("no answer within 300 ms"),
+        "{down}"
+    );
+    assert_eq!(
+        admin::metric(
+            node.admin(),
+            &format!("flotte_sink_up{{sink=\"{}\"}}", hook.name)
+        ),
+        Some(0.0)
+    );
+    assert!(
+        ctl(
+            node.admin(),
+            &["why", &format!("$sink/{}", hook.name), &hook.topic("a")]
+        )
+        .0
+        .contains("The sink is down")
+    );
+
+    let (url, began) = (hook.service.url("/in"), Instant::now());
+    hook.service.always(Reply::Stall(
+        "HTTP/1.1 307 X\r\nlocation: /\r\nretry-after: 2\r\ncontent-length: 0\r\n\r\n",
+    ));
+    hook.change(&node, json!({ "timeout_ms": 30_000 }));
+    hook.wait(
+        &node,
+        "/error",
+        format!("{url} answers 307 Temporary Redirect: a sink follows no redirect (at node one)"),
+    );
+    hook.answer(|_| 200);
+    hook.expect(0..3_000);
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert_eq!(hook.service.requests()[0].json[0], hook.records(1)[0]);
+    assert_eq!(hook.wait(&node, "/queue/messages", 0)["state"], "up");
+}
+
+#[test]
+fn refused_messages_become_dead_letters_and_can_be_sent_again() {
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "paused": true }));
+    hook.answer(|payload| {
+        if ["7", "300"].contains(&payload) {
+            422
+        } else {
+            200
+        }
+    });
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..500).await });
+    assert!(hook.service.requests().is_empty());
+    sinks(&node, &["resume", &hook.name]);
+    hook.expect((0..500).filter(|number| ![7, 300].contains(number)));
+    let first = hook.get(&node, "/dead?limit=1");
+    let second = hook.get(
+        &node,
+        &format!("/dead?cursor={}", first["next"].as_str().expect("a cursor")),
+    );
+    assert_eq!(
+        json!([
+            first["items"][0]["payload"],
+            second["items"][0]["payload"],
+            second["next"]
+        ]),
+        json!(["7", "300", null])
+    );
+    assert!(sinks(&node, &["dead", &hook.name]).contains("422 Unprocessable Entity: as you wish"));
+
+    hook.answer(|payload| if payload == "7" { 400 } else { 200 });
+    sinks(&node, &["resend", &hook.name]);
+    assert_eq!(hook.wait(&node, "/delivered", 499)["dead"], 1);
+    assert_eq!(hook.records(499)[498]["id"], second["items"][0]["id"]);
+    assert!(sinks(&node, &["dead", &hook.name]).contains("400 Bad Request"));
+    sinks(&node, &["dead", &hook.name, "--drop"]);
+    assert_eq!(hook.get(&node, "")["dead"], 0);
+}
+
+#[test]
+fn a_lane_waits_while_the_dead_letters_are_full() {
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "paused": true }));
+    hook.answer(|_| 400);
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..20).await });
+    hook.change(&node, json!({ "paused": false, "queue_max_bytes": 1_000 }));
+    assert!(
+        hook.wait(&node, "/state", "down")["error"]
+            .to_string()
+            .contains("no room")
+    );
+    hook.change(&node, json!({ "queue_max_bytes": 100_000 }));
+    let done = hook.wait(&node, "/queue/messages", 0);
+    assert_eq!([&done["dead"], &done["queue"]["overflowed"]], [20, 0]);
+}

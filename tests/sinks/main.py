@@ -1,0 +1,59 @@
+"""Runs the tests of sinks on one cluster, and then the page fleet-to-postgres.md. Usage: main.py FLOTTE WORD"""
+
+import sys
+import tempfile
+import time
+import traceback
+
+import far_ends
+import node_logs
+import to_kafka
+import to_postgres
+import tutorial
+from live_cluster import Processes
+from nodes import GUIDE, Nodes
+
+
+def test_the_page_fleet_to_postgres(flotte, database):
+    page = GUIDE / "fleet-to-postgres.md"
+    assert 0 < page.read_text(encoding="utf-8").count("\n$ ") <= 10
+    with tutorial.reading({"bin/flotte": flotte}) as reader:
+        (reader.folder / "db").write_text(far_ends.PASSWORD + "\n")
+        reader.ports["5432"] = database.port
+        reader.repeated = ("flotte ctl sinks list", "PGPASSWORD=")
+        assert all(reader.follow(page))
+
+
+def main():
+    flotte, word = sys.argv[1:]
+    results = []
+
+    def run(tests, *arguments):
+        for test in (test for name, test in tests.items() if name.startswith("test_") and word in name):
+            began = time.monotonic()
+            try:
+                test(*arguments)
+            except Exception as error:
+                print(f"FAIL {test.__name__}: {type(error).__name__}: {error}\n{traceback.format_exc()}", flush=True)
+                results.append(False)
+            else:
+                print(f"ok   {test.__name__} ({time.monotonic() - began:.1f} s)", flush=True)
+                results.append(True)
+
+    with tempfile.TemporaryDirectory(prefix="flotte-sinks.") as directory:
+        processes = Processes(directory)
+        processes.run(flotte, "config", "dev-certs", "secrets")
+        with far_ends.postgres(processes.directory / "secrets") as database, far_ends.kafka() as brokers:
+            with processes:
+                nodes = Nodes(processes, flotte)
+                run(vars(to_kafka), nodes, brokers)
+                # The last of these kills a node.
+                run(vars(to_postgres), nodes, database)
+            run(globals(), flotte, database)
+    results.append(node_logs.report())
+    print(f"sinks: {results.count(True)} passed, {results.count(False)} failed")
+    return len(results) == 1 or not all(results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

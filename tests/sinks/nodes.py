@@ -1,0 +1,95 @@
+"""Three nodes, and what an operator and devices do with their sinks."""
+
+import contextlib
+import json
+import urllib.request
+from pathlib import Path
+
+from client import Client
+from far_ends import PASSWORD
+from live_cluster import PATIENCE_S, Failed, start_cluster, wait_for
+
+GUIDE = Path(__file__).resolve().parents[2] / "deploy/docs/guide"
+CONFIG = """
+sinks.secrets_dir = "secrets"
+# Above the default: the load of other tests must not make a node lose its lease.
+cluster.node_down_after_ms = 6000
+"""
+DEVICES = [f"pump-{number}" for number in range(12)]
+
+
+def equal(found, expected):
+    assert found == expected, f"{found!r:.2000}, not {expected!r:.2000}"
+
+
+def until(read, expected):
+    wait_for(lambda: [] if (found := read()) == expected else [f"{found!r:.2000}, not {expected!r:.2000}"])
+
+
+def is_ready(node):
+    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{node['admin']}/readyz", timeout=PATIENCE_S):
+        return True
+    return False
+
+
+class Nodes:
+    def __init__(self, processes, flotte):
+        self.processes, self.flotte, self.secrets = processes, flotte, processes.directory / "secrets"
+        processes.run(flotte, "config", "dev-certs", "other")
+        (processes.directory / "other/ca.pem").rename(self.secrets / "other-ca.pem")
+        (self.secrets / "password").write_text(PASSWORD + "\n")
+        (self.secrets / "wrong").write_text("wrong\n")
+        (processes.directory / "flotte.toml").write_text(CONFIG)
+        self.alive = list(start_cluster(processes, flotte, "node", 3).values())
+        until(lambda: all(map(is_ready, self.alive)), True)
+
+    def ctl(self, *words, text=""):
+        return json.loads(self.processes.run(self.flotte, "ctl", "--json", f"--url=http://{self.alive[-1]['admin']}", *words, text=text))
+
+    def kill_first(self):
+        self.processes.kill("node-0")
+        del self.alive[0]
+
+    @contextlib.contextmanager
+    def sink(self, name, **settings):
+        """A sink for the topics below its name."""
+        sink = Sink(self, name)
+        sink.set(topics=[f"{name}/#"], **settings)
+        try:
+            yield sink
+        finally:
+            sink.ctl("remove")
+
+
+class Sink:
+    def __init__(self, nodes, name):
+        self.nodes, self.name = nodes, name
+
+    def ctl(self, verb):
+        return self.nodes.ctl("sinks", verb, self.name)
+
+    def set(self, **settings):
+        self.nodes.ctl("sinks", "set", self.name, "--file=-", text=json.dumps(settings))
+
+    def publish(self, payloads, devices=DEVICES[:1]):
+        """Each device sends all payloads. The devices are spread over the nodes."""
+        for place, device in enumerate(devices):
+            with contextlib.closing(Client(self.nodes.alive[place % len(self.nodes.alive)]["mqtt"], device, durable=False)) as client:
+                for payload in payloads:
+                    client.publish(f"{self.name}/{device}", payload if isinstance(payload, bytes) else str(payload).encode())
+
+    def becomes(self, condition):
+        wait_for(lambda: [] if condition(state := self.ctl("show")) else [str(state)])
+
+    def drains(self, dead=0):
+        self.becomes(lambda sink: (sink["state"], sink["queue"]["messages"], sink["dead"]) == ("up", 0, dead) and sink["delivered"])
+
+    def names(self, cause):
+        """The test and the state both name the cause, and a message waits."""
+        try:
+            answer = self.ctl("test")
+        except Failed as error:
+            answer = str(error).partition("): ")[2]
+        assert cause in str(answer).lower(), f"the test does not name {cause}: {answer}"
+        self.publish(["waits"])
+        self.becomes(lambda sink: sink["state"] == "down" and cause in sink["error"].lower() and sink["queue"]["messages"])
