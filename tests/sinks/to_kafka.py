@@ -91,7 +91,7 @@ def test_a_kafka_quota_is_named_and_causes_no_flood_of_repeats(nodes, brokers):
         target = {"brokers": addresses, "topic": "quota", "tls": {"ca": "ca.pem"}}
         with nodes.sink("quota", kafka=target) as sink:
             sink.publish([1])
-            WAIT
+            sink.becomes(lambda state: "raise its quota" in str(state["error"]))
             sink.set(kafka={"brokers": brokers, "topic": "quota"})
             sink.drains()
     copies = len(consume(brokers, "quota").splitlines())
