@@ -53,6 +53,16 @@ const STEPS: &[(&str, i32, &str)] = &[
     ("users enable nobody", 1, "/detail"),
     ("users remove u", 0, "/removed"),
     ("roles remove r", 0, "/removed"),
+    ("sinks set s --file FILE.json", 0, "/state"),
+    ("sinks list", 0, "/items/0/queue"),
+    ("sinks show s", 0, "/http/url"),
+    ("sinks pause s", 0, "/paused"),
+    ("sinks resume nobody", 1, "/detail"),
+    ("sinks test s", 1, "/error"),
+    ("sinks dead s", 0, "/items"),
+    ("sinks dead s --drop", 0, "/dropped"),
+    ("sinks resend s", 0, "/paused"),
+    ("sinks remove s", 0, "/removed"),
     ("traces list", 0, "/items/0/id"),
     ("traces delete TRACE", 0, "/deleted"),
     // A trace that starts prints one document for each record.
@@ -124,6 +134,9 @@ fn every_command_prints_one_document() {
     let mut node = Launch::new("n1").bind("admin", free_address()).start();
     let other = Launch::new("n2").start();
     let file = fresh_dir("json").join("backup").display().to_string();
+    let sink =
+        json!({ "topics": ["sunk"], "http": { "url": format!("http://{}/none", other.admin()) } });
+    std::fs::write(format!("{file}.json"), sink.to_string()).expect("it is written");
     let trace = admin::post(node.admin(), "/api/v1/traces", &json!({ "client": "x" }));
     let trace: Value = serde_json::from_str(&trace.expect("an answer").1).expect("JSON");
     let filled = |line: &str| {

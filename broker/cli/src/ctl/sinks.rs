@@ -11,7 +11,6 @@ use flotte_text::text_file;
 use flotte_text::visible::{Visible, cut};
 use serde_json::{Map, Value, json};
 
-use super::backup::transfer::file_error;
 use super::http::{Api, CtlError, path_segment};
 use super::objects::{CHANGE_MAX, Named, bad_file, remove};
 use super::show::duration;
@@ -91,7 +90,8 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
             let tested: SinkTest = api.post(&path(&name, "/test"), &json!({}))?;
             if let Some(why) = &tested.error {
                 json.then(|| write(&pretty(&json!(tested)))).transpose()?;
-                return Err(file_error(&name, why, Exit::Refused));
+                note(format_args!("{}: {}", Visible(&name), Visible(why)));
+                return Ok(Exit::Refused);
             }
             (json!(tested), "the target accepts the sink\n".into())
         }
