@@ -37,9 +37,6 @@ pub(crate) fn render(context: &Context, text: &mut String) {
             ),
         ));
     }
-    let (all, messages) = ([&lanes[..], &dead].concat(), |lane: &LaneView| {
-        (lane.end - lane.first) as f64
-    });
     family(
         text,
         "flotte_sink_up",
@@ -54,32 +51,39 @@ pub(crate) fn render(context: &Context, text: &mut String) {
         &states,
         |(_, is_paused)| f64::from(*is_paused),
     );
+    render_lanes(text, &lanes, &dead);
+}
+
+fn render_lanes(text: &mut String, lanes: &[(String, LaneView)], dead: &[(String, LaneView)]) {
+    let (all, messages) = ([lanes, dead].concat(), |lane: &LaneView| {
+        (lane.end - lane.first) as f64
+    });
     family(
         text,
         "flotte_sink_queue_messages",
         "Messages that wait for the target",
-        &lanes,
+        lanes,
         messages,
     );
     family(
         text,
         "flotte_sink_queue_bytes",
         "Size of flotte_sink_queue_messages",
-        &lanes,
+        lanes,
         |lane| lane.bytes as f64,
     );
     family(
         text,
         "flotte_sink_lag_seconds",
         "Age of the oldest message that waits",
-        &lanes,
+        lanes,
         |lane| lane.lag_ms as f64 / 1e3,
     );
     family(
         text,
         "flotte_sink_overflowed_total",
         "Messages that a full lane has dropped",
-        &lanes,
+        lanes,
         |lane| lane.overflowed as f64,
     );
     family(
@@ -93,7 +97,7 @@ pub(crate) fn render(context: &Context, text: &mut String) {
         text,
         "flotte_sink_dead_letters",
         "Refused messages that the sink holds",
-        &dead,
+        dead,
         messages,
     );
 }

@@ -1,6 +1,6 @@
 //! Explains whether the sink `$sink/NAME` gets the messages of a topic.
 
-use flotte_api::sinks::{SinkQueue, SinkState};
+use flotte_api::sinks::{Sink, SinkQueue, SinkState};
 use flotte_api::why::{Stage, Step, Verdict, Why};
 use flotte_cluster::sinks::{LaneId, PREFIX};
 use flotte_core::state::Shared;
@@ -34,30 +34,6 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
         ..
     } = now.queue;
     let queue = format!("{messages} messages wait, and full lanes have dropped {overflowed}.");
-    let delivery = match now.state {
-        SinkState::Paused => (
-            Verdict::Warn,
-            format!("The sink is paused: see `flotte ctl sinks resume {name}`."),
-        ),
-        SinkState::Down => (
-            Verdict::Warn,
-            format!(
-                "The sink is down: {}.",
-                now.error.unwrap_or_default().replace('`', "'")
-            ),
-        ),
-        SinkState::Up if now.dead > 0 => (
-            Verdict::Warn,
-            format!(
-                "{} messages were refused: see `flotte ctl sinks dead {name}`.",
-                now.dead
-            ),
-        ),
-        SinkState::Up => (
-            Verdict::Ok,
-            format!("The target has taken {} messages.", now.delivered),
-        ),
-    };
     let steps = [
         (
             Stage::Rule,
@@ -82,7 +58,7 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
                 queue,
             ),
         ),
-        (Stage::Delivery, delivery),
+        (Stage::Delivery, delivery(name, now)),
     ];
     let steps = steps.map(|(stage, (verdict, text))| Step {
         stage,
@@ -97,4 +73,31 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
         reasons: steps.iter().map(|step| step.text.clone()).collect(),
         steps: steps.into(),
     })
+}
+
+fn delivery(name: &str, now: Sink) -> (Verdict, String) {
+    match now.state {
+        SinkState::Paused => (
+            Verdict::Warn,
+            format!("The sink is paused: see `flotte ctl sinks resume {name}`."),
+        ),
+        SinkState::Down => (
+            Verdict::Warn,
+            format!(
+                "The sink is down: {}.",
+                now.error.unwrap_or_default().replace('`', "'")
+            ),
+        ),
+        SinkState::Up if now.dead > 0 => (
+            Verdict::Warn,
+            format!(
+                "{} messages were refused: see `flotte ctl sinks dead {name}`.",
+                now.dead
+            ),
+        ),
+        SinkState::Up => (
+            Verdict::Ok,
+            format!("The target has taken {} messages.", now.delivered),
+        ),
+    }
 }
