@@ -86,6 +86,8 @@ pub struct BacklogConfig {
     pub rules: Vec<flotte_proto::QueueRule>,
     /// The limits on all queues of this node together. An unset one follows from what is free.
     pub limits: SetLimits,
+    /// From this many unsent copies on, a queue goes into chunks. 0 for never.
+    pub spill_copies: u32,
 }
 
 /// Limits on the data that session groups store for clients, connected or not.

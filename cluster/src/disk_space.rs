@@ -47,6 +47,7 @@ pub struct Usage {
     pub total: u64,
     pub journal: u64,
     pub snapshots: u64,
+    pub chunks: u64,
     /// Live data: the approximate size of all snapshots if they were written now.
     pub live: u64,
     /// The largest snapshot that may be written next. It must fit beside its predecessor.
@@ -96,22 +97,24 @@ impl DiskLimits {
 
     /// The size of the backlogs that fit on the disk, if they are `held` now.
     pub fn backlog_bytes_max(&self, usage: &Usage, held: BacklogSum, payload_files: u64) -> u64 {
-        let own = usage.journal + usage.snapshots + usage.staged + payload_files;
+        let own = usage.journal + usage.snapshots + usage.chunks + usage.staged + payload_files;
         let capacity = usage.free + own;
         let fixed = (self.reserve_bytes / 2 * 3 + 4 * self.journal.segment_bytes).min(capacity / 2);
-        let other_data = usage.live.saturating_sub(held.disk_bytes);
+        let other_data = usage.live.saturating_sub(held.snapshot_bytes());
         (capacity - fixed).saturating_sub(2 * other_data) / BACKLOG_DISK_FACTOR
     }
 
     /// The bytes that the disk lacks for a new replica of this size; 0 if it fits and leaves the disk well clear of being full.
     /// The replica takes its size twice, as a snapshot and as payload files. Its next snapshot may also raise the reserve.
-    pub fn lacking_for(&self, replica_bytes: u64, usage: &Usage) -> u64 {
+    /// Its chunks take their size once.
+    pub fn lacking_for(&self, replica_bytes: u64, chunk_bytes: u64, usage: &Usage) -> u64 {
         let bytes = replica_bytes.min(REPLICA_BYTES_MAX);
         let after = Usage {
             largest: usage.largest.max(bytes),
             ..*usage
         };
-        (2 * bytes + self.enough(&after)).saturating_sub(usage.free + usage.staged)
+        (2 * bytes + chunk_bytes.min(REPLICA_BYTES_MAX) + self.enough(&after))
+            .saturating_sub(usage.free + usage.staged)
     }
 }
 
@@ -202,14 +205,14 @@ mod tests {
     #[test]
     fn a_replica_that_fits_does_not_fill_the_disk() {
         let limits = DiskLimits::default();
-        let lacking = |free| limits.lacking_for(100 * MB, &usage(free));
+        let lacking = |free| limits.lacking_for(100 * MB, 0, &usage(free));
         assert_eq!((lacking(110 * MB), lacking(405 * MB)), (295 * MB, 0));
         let arrived = Usage {
             largest: 100 * MB,
             ..usage(205 * MB)
         };
         assert!(!DiskState::default().handle_usage(&arrived, &limits));
-        assert!(limits.lacking_for(u64::MAX, &arrived) > 0);
+        assert!(limits.lacking_for(u64::MAX, 0, &arrived) > 0);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use flotte_cluster_raft::{Group, SubmitError};
 use flotte_cluster_state::leader::{Draft, responses};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_state::state_time::{LeaderClock, StateTime};
-use flotte_proto::{Batch, Comparison, ProposeResponse};
+use flotte_proto::{Batch, Comparison, ProposeResponse, SpillRule};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -29,8 +29,8 @@ const PACED_FROM: usize = 6;
 /// The longest time that it waits.
 const PACE_MAX: Duration = Duration::from_millis(50);
 
-/// Tells how many copies the group may hold now; 0 for no limit.
-pub type CopiesMax = Box<dyn Fn() -> u64 + Send + Sync>;
+/// Tells how many copies the group may hold in memory now (0 for no limit), and which go into chunks.
+pub type QueueBounds = Box<dyn Fn() -> (u64, Option<SpillRule>) + Send + Sync>;
 
 type Answer = oneshot::Sender<ProposeResponse>;
 
@@ -55,7 +55,7 @@ impl Leader {
         group: Group,
         time: Arc<StateTime>,
         meta: Arc<MetaMachine>,
-        copies_max: CopiesMax,
+        queue_bounds: QueueBounds,
         shutdown: CancellationToken,
     ) -> Leader {
         let (queue, waiting) = mpsc::channel(QUEUE);
@@ -64,7 +64,7 @@ impl Leader {
             group,
             time,
             meta,
-            copies_max,
+            queue_bounds,
             clock: LeaderClock::default(),
             waiting,
             entries: FuturesUnordered::new(),
@@ -98,7 +98,7 @@ struct Service {
     time: Arc<StateTime>,
     /// Provides the feature level of the cluster.
     meta: Arc<MetaMachine>,
-    copies_max: CopiesMax,
+    queue_bounds: QueueBounds,
     clock: LeaderClock,
     waiting: mpsc::Receiver<Wanted>,
     entries: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -179,7 +179,9 @@ impl Service {
         let (began, commands) = (Instant::now(), draft.commands);
         let time_ms = self.stamp().await;
         let level = self.meta.read().feature_level();
-        draft.limit_copies((self.copies_max)(), level);
+        let (copies_max, spill) = (self.queue_bounds)();
+        draft.limit_copies(copies_max, level);
+        draft.spill(spill, level);
         // A session group may have one replica in a larger cluster. Other nodes would remember the entries that it loses.
         let is_lazy = draft.is_lazy() && self.meta.read().members().len() == 1;
         let entry = draft.seal(time_ms, level);

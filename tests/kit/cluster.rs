@@ -125,6 +125,16 @@ pub fn steady(launch: Launch) -> Launch {
     launch.down_after(STEADY_DOWN_AFTER)
 }
 
+/// Makes queues go to the disk from eight messages on.
+pub fn tiny_chunks(launch: Launch) -> Launch {
+    launch.env("FLOTTE_SESSION__QUEUE_SPILL_MESSAGES", 8)
+}
+
+/// Keeps long queues in memory and in the snapshots, like many short ones.
+pub fn no_chunks(launch: Launch) -> Launch {
+    launch.env("FLOTTE_SESSION__QUEUE_SPILL_MESSAGES", 0)
+}
+
 /// Waits until the node's /readyz says 200.
 pub fn wait_node_ready(node: &Broker) {
     let what = format!("/readyz of {}\n{}", node.name(), node.log());

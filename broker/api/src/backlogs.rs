@@ -57,6 +57,8 @@ pub struct BacklogRoom {
     pub disk_max: Option<u64>,
     /// The time until a limit is reached at the present growth. `None` if the use does not grow.
     pub full_in_s: Option<u64>,
+    /// For how long the disk would take the traffic of the last minute, if all durable subscribers were away. `None` without traffic.
+    pub outage_s: Option<u64>,
 }
 
 /// The limit that will cost queued messages first: that of a queue or a node, or the expiry of a session.

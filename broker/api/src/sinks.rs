@@ -53,7 +53,7 @@ impl Default for SinkSettings {
             batch_wait_ms: 20,
             timeout_ms: 30_000,
             queue_max_messages: None,
-            queue_max_bytes: 4 << 30,
+            queue_max_bytes: 1 << 40,
             overflow: SinkOverflow::DropOld,
             http: None,
             postgres: None,

@@ -39,6 +39,10 @@ impl Batch {
                 batch.fates.push((copy.sequence, Fate::Expired));
                 continue;
             };
+            if stored.is_lost() {
+                batch.fates.push((copy.sequence, Fate::Invalid));
+                continue;
+            }
             let mut stamped = Stamped::new(stored.publication()?)?;
             match plan.encode(&stamped) {
                 Ok(encoded) => {

@@ -108,6 +108,8 @@ impl FeatureLevel {
 
     /// The meta group holds sinks, and the session groups hold their lanes.
     pub const SINKS: FeatureLevel = FeatureLevel(10);
+    /// Long queues keep most of their messages in chunks on disk.
+    pub const CHUNKS: FeatureLevel = FeatureLevel(10);
 
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);

@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
+use crate::chunk_id::ChunkId;
+
 /// A replicated state machine. Its methods take `&self`: it has its own short lock, because other tasks read it while entries are
 /// applied. Calls come one at a time, from one task.
 pub trait Machine: Send + Sync + 'static {
@@ -26,6 +28,11 @@ pub trait Machine: Send + Sync + 'static {
 pub trait FrozenState: Send {
     /// Writes the state for [`Machine::restore`]. May be slow, so it is not called on an async thread.
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()>;
+
+    /// The files that the written state refers to. They exist at least as long as `self`.
+    fn chunks(&self) -> Vec<ChunkId> {
+        Vec::new()
+    }
 }
 
 /// The replica cannot continue, for example after an unknown command. The node stops.

@@ -104,12 +104,17 @@ impl<T: Clone> CowDeque<T> {
 
     /// Removes the items from the place `at` on, which must not lie behind the end.
     pub fn split_off(&mut self, at: usize) -> impl Iterator<Item = T> + use<T> {
+        let mut rest = self.split(at);
+        iter::from_fn(move || rest.pop_front())
+    }
+
+    /// Like [`Self::split_off`], without visiting the items.
+    pub fn split(&mut self, at: usize) -> Self {
         self.own(at);
-        let mut rest = Self {
+        Self {
             front: self.front.split_off(at),
             back: self.back.take(),
-        };
-        iter::from_fn(move || rest.pop_front())
+        }
     }
 
     /// Makes sure that the first `count` items are in `front`.

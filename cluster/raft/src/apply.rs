@@ -256,7 +256,8 @@ impl RaftStateMachine<Types> for Applier {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         // A snapshot that cannot fit would only take the last free space from other writers.
-        let bytes = self.snapshots.next_bytes(self.machine.live_bytes());
+        let bytes = self.snapshots.next_bytes(self.machine.live_bytes())
+            + self.snapshots.chunks().unwritten_bytes();
         if !force && !self.snapshots.has_capacity(bytes) {
             self.snapshots.note_refused();
             return None;
@@ -299,6 +300,7 @@ impl RaftStateMachine<Types> for Applier {
             let known = known.is_some_and(|stored| stored.meta.last_log_id == wanted);
             if !known {
                 snapshots.adopt(&snapshot)?;
+                snapshots.end_transfer();
             }
             machine
                 .restore(index, &mut snapshot.state())

@@ -285,6 +285,7 @@ pub fn transfer_in(
 
 pub fn meta_out(group: u32, meta: &SnapshotMeta) -> proto::SnapshotMeta {
     proto::SnapshotMeta {
+        chunks: Bytes::new(),
         group,
         last: meta.last_log_id.as_ref().map(log_id_out),
         membership_id: meta.last_membership.log_id().as_ref().map(log_id_out),

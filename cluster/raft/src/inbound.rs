@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_journal::Journal;
@@ -27,7 +28,7 @@ use super::codec::{self, Malformed};
 use super::host::Host;
 use super::log::LogStore;
 use super::rounds::Rounds;
-use super::snapshot::{GroupSnapshots, Staged};
+use super::snapshot::{GroupSnapshots, Staged, Stored};
 use super::snapshot_writers::passes_sync;
 use super::term_reuse::{has_other_entry, has_other_leader};
 use super::types::{LogId, Types, Vote};
@@ -69,7 +70,13 @@ struct Transfer {
     size: u64,
     /// Bytes that are in the file.
     offset: u64,
-    staged: Arc<Staged>,
+    file: Received,
+}
+
+enum Received {
+    Partial(Staged),
+    /// The file is verified, and waits for the chunks that it lists.
+    Whole(Box<Stored>),
 }
 
 impl Inbound {
@@ -116,6 +123,10 @@ impl Inbound {
             }
             Some(Request::Transfer(request)) => {
                 async move { this.take_over(request).await }.boxed()
+            }
+            Some(Request::Chunk(request)) => {
+                let served = blocking(move || this.snapshots.serve_chunk(&request));
+                async { served.await.map(Response::Chunk).map_err(text) }.boxed()
             }
             None => futures::future::ready(Err("an unknown consensus request".to_owned())).boxed(),
         };
@@ -246,38 +257,46 @@ impl Inbound {
         }
         let same = |t: &Transfer| t.from == from && t.last == last && t.size == size;
         // Drop a different transfer first, to free its disk space.
-        let transfer = match slot.take().filter(same) {
+        let mut transfer = match slot.take().filter(same) {
             Some(transfer) => transfer,
             None => self.begin(from, last, size).await?,
         };
-        if chunk.offset != transfer.offset {
-            // The chunk is a duplicate or from another attempt. Tell the sender where to continue.
-            let offset = transfer.offset;
-            *slot = Some(transfer);
-            return Ok(received(&ours, offset));
+        self.snapshots.chunks().renew_grace(self.group);
+        let is_last = chunk.offset.saturating_add(data.len() as u64) == size;
+        // Otherwise the data is a duplicate or from another attempt. The answer tells the sender where to continue.
+        if chunk.offset == transfer.offset {
+            transfer = self.append_to(transfer, data, vote).await?;
         }
-        let after = transfer.offset.saturating_add(data.len() as u64);
-        if after > size {
-            return Err(text(Malformed("snapshot exceeds its declared size")));
-        }
-        let staged = Arc::clone(&transfer.staged);
-        let at = transfer.offset;
-        let write = move || {
-            staged.file.write_all_at(&data, at)?;
-            match passes_sync(at, after) {
-                true => staged.file.sync_data(),
-                false => Ok(()),
-            }
+        // Only the installation confirms the last byte.
+        let offset = transfer.offset.min(size.saturating_sub(1));
+        let mut stored = match &slot.insert(transfer).file {
+            Received::Whole(stored) if is_last => (**stored).clone(),
+            _ => return Ok(received(&ours, offset)),
         };
-        blocking(write).await.map_err(text)?;
-        if after < size {
-            *slot = Some(Transfer {
-                offset: after,
-                ..transfer
-            });
-            return Ok(received(&ours, after));
+        let chunks = &mut stored.file.chunks;
+        chunks.files = self.snapshots.chunks().files(&chunks.ids);
+        let fetched = self
+            .snapshots
+            .fetch_listed(&self.network, from, &chunks.files)
+            .await;
+        self.snapshots.chunks().renew_grace(self.group);
+        if fetched.is_err() {
+            tokio::time::sleep(DISK_FULL_PAUSE).await;
         }
-        let ours = self.install(vote, transfer).await?;
+        if let lacking_bytes @ 1.. = fetched.map_err(text)? {
+            let vote = Some(codec::vote_out(&ours));
+            return Ok(Response::Snapshot(proto::SnapshotResponse {
+                vote,
+                offset,
+                lacking_bytes,
+            }));
+        }
+        *slot = None;
+        let installed = self
+            .raft
+            .install_full_snapshot(vote, library_snapshot(stored))
+            .await;
+        let ours = installed.map_err(text)?.vote;
         *self.installed.lock() = (ours == vote).then_some((vote, last));
         Ok(received(&ours, size))
     }
@@ -306,28 +325,48 @@ impl Inbound {
             last,
             size,
             offset: 0,
-            staged: Arc::new(staged),
+            file: Received::Partial(staged),
         })
     }
 
-    async fn install(&self, vote: Vote, transfer: Transfer) -> Result<Vote, String> {
+    /// Adds the next data to the file, and verifies the file at its end.
+    async fn append_to(
+        &self,
+        transfer: Transfer,
+        data: Bytes,
+        vote: Vote,
+    ) -> Result<Transfer, String> {
+        let (at, size) = (transfer.offset, transfer.size);
+        let offset = at.saturating_add(data.len() as u64);
+        let (Received::Partial(staged), true) = (transfer.file, offset <= size) else {
+            return Err(text(Malformed("snapshot exceeds its declared size")));
+        };
         let snapshots = Arc::clone(&self.snapshots);
-        let staged = Arc::try_unwrap(transfer.staged)
-            .map_err(|_| "the snapshot is still being written".to_owned())?;
-        let stored = blocking(move || Ok(snapshots.check(staged)?))
-            .await
-            .map_err(text)?;
-        if self
-            .snapshots
-            .history
-            .lock()
-            .contradicts(&stored.file.history)
+        let write = move || {
+            staged.file.write_all_at(&data, at)?;
+            if offset == size {
+                return Ok(Received::Whole(Box::new(snapshots.check(staged)?)));
+            }
+            if passes_sync(at, offset) {
+                staged.file.sync_data()?;
+            }
+            Ok(Received::Partial(staged))
+        };
+        let file = blocking(write).await.map_err(text)?;
+        if let Received::Whole(stored) = &file
+            && self
+                .snapshots
+                .history
+                .lock()
+                .contradicts(&stored.file.history)
         {
             return Err(self.refuse_fork(vote));
         }
-        let snapshot = library_snapshot(stored);
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        Ok(installed.map_err(text)?.vote)
+        Ok(Transfer {
+            offset,
+            file,
+            ..transfer
+        })
     }
 }
 
@@ -335,6 +374,7 @@ fn received(vote: &Vote, offset: u64) -> Response {
     Response::Snapshot(proto::SnapshotResponse {
         vote: Some(codec::vote_out(vote)),
         offset,
+        lacking_bytes: 0,
     })
 }
 

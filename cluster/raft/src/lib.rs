@@ -41,6 +41,7 @@ pub use config::GroupConfig;
 pub use group::Group;
 pub use host::Host;
 pub use recovery::Replicas;
+pub use snapshot::chunks::Repair;
 pub use snapshot::{SnapshotError, SnapshotStore};
 pub use status::{
     InitializeError, MembershipError, ReadError, StartError, Stopped, SubmitError, TransferError,

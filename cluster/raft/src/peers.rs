@@ -32,7 +32,7 @@ use super::heartbeats::Heartbeats;
 use super::holds::Holds;
 use super::log::LogStore;
 use super::quorum_loss::QuorumLoss;
-use super::snapshot::{SnapshotFile, sender};
+use super::snapshot::{GroupSnapshots, SnapshotFile, sender};
 use super::term_reuse;
 use super::types::{NodeInfo, Types, Vote};
 
@@ -58,6 +58,7 @@ pub struct Peers {
     pub urgent: Arc<AtomicUsize>,
     pub status: watch::Receiver<GroupStatus>,
     pub holds: Holds,
+    pub snapshots: Arc<GroupSnapshots>,
     pub quorum_loss: QuorumLoss,
 }
 
@@ -206,7 +207,7 @@ impl Client {
     }
 }
 
-fn response(answer: Body) -> Result<Response, CallError> {
+pub fn response(answer: Body) -> Result<Response, CallError> {
     let answered = match answer {
         Body::RaftResponse(answered) => answered.response,
         _ => None,

@@ -68,12 +68,14 @@ impl Purges {
         self.raft.trigger().purge_log(upto).await
     }
 
-    /// The last entry that the transfers allow to purge. They hold nothing if the disk lacks the space for two more snapshots.
+    /// The last entry that the transfers allow to purge. They hold nothing if the disk lacks the space for two more snapshots,
+    /// and for a quarter more chunks.
     fn floor(&self) -> Option<u64> {
         let fits = |index, bytes| self.journal.index_before_last(self.group, bytes) <= Some(index);
         let has_space = |_: &u64| {
-            self.snapshots
-                .has_capacity(2 * self.snapshots.current_bytes())
+            self.snapshots.has_capacity(
+                2 * self.snapshots.current_bytes() + self.snapshots.chunks().disk_bytes() / 4,
+            )
         };
         self.holds.floor(fits).filter(has_space)
     }

@@ -42,6 +42,11 @@ impl Cluster {
         }
     }
 
+    /// For how many seconds this node's disk would take the present traffic, if all durable subscribers were away.
+    pub fn backlog_outage_s(&self) -> Option<u64> {
+        self.node.backlogs.outage_s(self.node.backlog())
+    }
+
     /// The counts of each local replica. Visits no session.
     pub fn group_copies(&self) -> Vec<GroupCopies> {
         let node = &self.node;

@@ -11,7 +11,8 @@ use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
 use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
 use flotte_cluster_steps::clients::budget::{Budget, Memory, Reading};
 use flotte_cluster_steps::clients::outgrown::Sizes;
-use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule};
+use flotte_cluster_steps::clients::spilling::{Inflow, disk_bytes_max, spill_rule};
+use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule, SpillRule};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -39,6 +40,10 @@ pub struct Backlogs {
 struct Current {
     rules: QueueRules,
     budget: Budget,
+    spill_copies: u32,
+    /// It follows each measurement.
+    spill_rule: SpillRule,
+    inflow: Inflow,
     /// The local replicas at the last measurement.
     replicas: BTreeMap<GroupId, Measured>,
 }
@@ -62,6 +67,9 @@ impl Backlogs {
             current: RwLock::new(Current {
                 rules: QueueRules::new(&config.rules),
                 budget: Budget::new(config.limits),
+                spill_copies: config.spill_copies,
+                spill_rule: spill_rule(config.spill_copies, Limits::ZERO, BacklogSum::default()),
+                inflow: Inflow::default(),
                 replicas: BTreeMap::new(),
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
@@ -76,6 +84,7 @@ impl Backlogs {
     pub fn set(&self, config: BacklogConfig) -> u64 {
         let mut current = self.current.write();
         current.budget.handle_set(config.limits);
+        current.spill_copies = config.spill_copies;
         current.rules = QueueRules::new(&config.rules);
         // Unchanged rules count again too, because another node may have applied others since.
         self.rules
@@ -106,6 +115,18 @@ impl Backlogs {
     /// The limits that are set or that follow from the machine.
     pub fn budget(&self) -> Limits {
         self.current.read().budget.available()
+    }
+
+    pub fn spill_rule(&self) -> SpillRule {
+        self.current.read().spill_rule
+    }
+
+    /// For how many seconds the disk would take the present traffic if nobody read it. `None` without traffic or without a limit.
+    pub fn outage_s(&self, held: BacklogSum) -> Option<u64> {
+        let current = self.current.read();
+        let max = Some(current.budget.available().disk_bytes)
+            .filter(|max| *max < u64::MAX && current.spill_copies > 0)?;
+        current.inflow.lasts_s(max.saturating_sub(held.disk_bytes))
     }
 
     /// The limits beyond which queues drop messages.
@@ -155,6 +176,17 @@ impl Node {
             is_disk_full: self.disk.is_full(),
         };
         current.budget.handle_reading(&reading, Instant::now());
+        let settled = current
+            .replicas
+            .iter()
+            .filter(|(_, before)| before.is_settled);
+        let inflow = settled
+            .filter_map(|(id, before)| {
+                Some(replicas.get(id)?.held.beyond(before.held).inflow_bytes)
+            })
+            .sum();
+        current.inflow.handle(inflow, Instant::now());
+        current.spill_rule = spill_rule(current.spill_copies, current.budget.available(), held);
         current.replicas = replicas;
         held
     }
@@ -171,6 +203,9 @@ impl Node {
             .config
             .disk
             .backlog_bytes_max(&usage, held, payload_files);
+        let fitting = memory.map_or(fitting, |memory| {
+            fitting.min(disk_bytes_max(held, memory.high_water))
+        });
         NodeSize {
             memory_bytes: memory
                 .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),

@@ -150,6 +150,7 @@ fn sender_of(request: &RaftRequest) -> Option<u64> {
         Request::Vote(vote) | Request::PreVote(vote) => vote.vote,
         Request::Snapshot(chunk) => chunk.vote,
         Request::Transfer(transfer) => transfer.leader,
+        Request::Chunk(_) => None,
     };
     vote.map(|vote| vote.node_id)
 }

@@ -73,6 +73,13 @@ impl Captures {
         Some(capture)
     }
 
+    /// Makes all running backups fail.
+    pub fn end_all(&self) {
+        for capture in std::mem::take(&mut *self.0.lock()).values() {
+            capture.used.notify_one();
+        }
+    }
+
     pub fn end(&self, key: Key) {
         if let Some(capture) = self.0.lock().remove(&key) {
             capture.used.notify_one();

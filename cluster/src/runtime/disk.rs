@@ -89,6 +89,8 @@ async fn check_disk(node: &Node, disk: &mut DiskState) {
     let is_here = |id| groups.iter().any(|group| group.id() == id);
     let files = node.host.snapshots.bytes_of(is_here);
     let former: u64 = groups.iter().map(Group::former_snapshot_bytes).sum();
+    let store = node.host.snapshots.chunks();
+    let chunks = store.disk_bytes();
     // Read the free space after the file sizes, so that a file deleted in between counts as free.
     let (free, total) = match node.store.space() {
         Ok(space) => space,
@@ -100,8 +102,9 @@ async fn check_disk(node: &Node, disk: &mut DiskState) {
         total,
         journal: node.host.journal.stats().bytes,
         snapshots: snapshots.sum(),
+        chunks,
         live: groups.iter().map(Group::live_bytes).sum(),
-        largest: next_snapshots.max().unwrap_or(0),
+        largest: next_snapshots.max().unwrap_or(0) + store.unwritten_bytes(),
     };
     *node.disk.usage.lock() = usage;
     let limits = &node.config.disk;
@@ -201,4 +204,5 @@ fn show(usage: &Usage, disk: &DiskState) {
     gauge!("flotte_disk_full").set(f64::from(u8::from(disk.is_full())));
     gauge!("flotte_journal_bytes").set(usage.journal as f64);
     gauge!("flotte_snapshots_bytes").set(usage.snapshots as f64);
+    gauge!("flotte_chunks_bytes").set(usage.chunks as f64);
 }

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::chunks::{free_chunks, repair_chunks};
 use super::clients::duties::ClientDuties;
 use super::disk::run_upkeep;
 use super::incarnation::Incarnation;
@@ -119,6 +120,8 @@ impl Runtime {
         spawn_until(end, spread_leaders(Arc::clone(node)));
         spawn_until(end, probe_quorums(Arc::clone(node)));
         spawn_until(end, run_upkeep(Arc::clone(node)));
+        spawn_until(end, free_chunks(Arc::clone(node)));
+        spawn_until(end, repair_chunks(Arc::clone(node)));
         spawn_until(end, run_scrubs(Arc::clone(node)));
         spawn_until(end, save_observations(Arc::clone(node)));
         spawn_until(end, guard_fork(Arc::clone(node)));

@@ -7,6 +7,7 @@ mod backlog_limits;
 mod backup;
 mod callers;
 mod captures;
+mod chunks;
 mod clients;
 pub mod devices;
 mod disk;

@@ -18,6 +18,8 @@ use super::node::Node;
 
 /// Larger files are read less often, so that the average rate stays the same.
 const BYTES_PER_INTERVAL: u64 = 32 << 20;
+/// Chunks have no copy in memory, so they get this many times that rate.
+const CHUNKS_FACTOR: u64 = 4;
 /// However often scrubs are requested, a pause is this many times as long as the scrub before it.
 const PAUSE_FACTOR: u32 = 10;
 /// How long repairs may delay a stop.
@@ -29,7 +31,7 @@ pub struct Scrubs {
     requested: Notify,
     ended: Notify,
     /// This process has found a damaged file.
-    has_found: AtomicBool,
+    pub has_found: AtomicBool,
 }
 
 /// See [`Cluster::scrub`](crate::Cluster::scrub).
@@ -49,6 +51,7 @@ pub async fn run_scrubs(node: Arc<Node>) {
         return;
     };
     let mut bytes: u64 = 0;
+    let mut last_chunk = None;
     let (scrubs, mut took) = (&node.disk.scrubs, Duration::ZERO);
     loop {
         let intervals = u32::try_from(bytes.div_ceil(BYTES_PER_INTERVAL)).unwrap_or(u32::MAX);
@@ -66,6 +69,14 @@ pub async fn run_scrubs(node: Arc<Node>) {
         {
             bytes += scrub(scrubs, scrubber).await;
         }
+        // Chunks may fill the disk, so each scrub goes on with a part of them.
+        let (store, part) = (
+            node.host.snapshots.chunks().clone(),
+            bytes.max(BYTES_PER_INTERVAL) * CHUNKS_FACTOR,
+        );
+        last_chunk = in_background("scrub", move || Ok(store.scrub(last_chunk, part)))
+            .await
+            .unwrap_or(last_chunk);
         took = began.elapsed();
         scrubs.ended.notify_waiters();
     }
@@ -133,6 +144,8 @@ impl Repairs {
             .has_found
             .fetch_or(is_damaged, Ordering::Relaxed);
         node.disk.is_damaged.store(is_damaged, Ordering::Relaxed);
-        gauge!("flotte_disk_damaged").set(f64::from(u8::from(is_damaged)));
+        gauge!("flotte_disk_damaged").set(f64::from(u8::from(
+            is_damaged || node.host.snapshots.chunks().has_damage(),
+        )));
     }
 }

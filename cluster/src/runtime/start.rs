@@ -175,6 +175,7 @@ fn open_replicas(config: &Config, observed: &Observed) -> Result<Replicas, Start
         snapshots: SnapshotStore::open(&config.data_dir.join("snapshots"))?,
     };
     replicas.verify_snapshots()?;
+    replicas.snapshots.chunks().expect_repairs();
     Ok(replicas)
 }
 
@@ -208,7 +209,7 @@ fn start_meta_leader(
     meta: &Arc<MetaMachine>,
     shutdown: &CancellationToken,
 ) -> Leader {
-    let (time, no_copies) = (Arc::clone(meta.time()), Box::new(|| 0));
+    let (time, no_copies) = (Arc::clone(meta.time()), Box::new(|| (0, None)));
     Leader::start(
         group.clone(),
         time,

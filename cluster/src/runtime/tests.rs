@@ -123,6 +123,7 @@ fn config(dir: &std::path::Path) -> Config {
         backlogs: crate::config::BacklogConfig {
             rules: Vec::new(),
             limits: crate::config::SetLimits::default(),
+            spill_copies: 16_384,
         },
         disk: limits(),
         feature_level: FeatureLevel::KNOWN,

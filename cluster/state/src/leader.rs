@@ -7,7 +7,9 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::replica::{self, ProposeError};
 use flotte_proto::batch_reply::Result as Reply;
 use flotte_proto::propose_response::Result as Response;
-use flotte_proto::{Batch, BatchReply, Comparison, EntryReply, GroupEntry, ProposeResponse};
+use flotte_proto::{
+    Batch, BatchReply, Comparison, EntryReply, GroupEntry, ProposeResponse, SpillRule,
+};
 use metrics::counter;
 use prost::Message;
 use tracing::warn;
@@ -125,6 +127,11 @@ impl Draft {
         if level >= FeatureLevel::EXACT_QUEUES {
             self.entry.copies_max = copies_max;
         }
+    }
+
+    /// Lets the long queues of a session group go into chunks.
+    pub fn spill(&mut self, rule: Option<SpillRule>, level: FeatureLevel) {
+        self.entry.spill = rule.filter(|_| level >= FeatureLevel::CHUNKS);
     }
 
     /// Encodes the entry. Read `level` after the batches were checked: it never falls, so it covers all of them.

@@ -13,7 +13,7 @@ const FILE: &str = "quarantine";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// A file is corrupt or missing. Each start checks that again, so this is recorded only for data that was set aside.
+    /// A file is corrupt or missing. Each start checks that again, so this is recorded only for a chunk, and for data that was set aside.
     Damaged,
     /// The data is older than what the node has acknowledged.
     Outdated,

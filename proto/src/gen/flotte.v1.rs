@@ -555,11 +555,134 @@ pub struct BanRecord {
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
 }
+/// Tells the replicas which copies go into chunks after an entry. The leader derives it from its memory and its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SpillRule {
+    /// The size of a chunk: this many copies, or this many KiB. 0 = no new chunks.
+    #[prost(uint32, tag = "1")]
+    pub chunk_copies: u32,
+    /// A queue gets its first chunk at this many unsent copies, or at twice as many KiB. 0 = never.
+    #[prost(uint32, tag = "2")]
+    pub begin_copies: u32,
+    /// The disk limit of the backlogs, in percent of their memory limit.
+    #[prost(uint32, tag = "3")]
+    pub disk_percent: u32,
+    /// A shared queue loads no chunk while more messages than this wait for particular members. Its lanes divide the number.
+    #[prost(uint32, tag = "4")]
+    pub passed_max: u32,
+    /// What the disk limit leaves, in MiB. The window of a client loads no more than that, because loaded copies count in full.
+    #[prost(uint32, tag = "5")]
+    pub free_mib: u32,
+}
+/// In a snapshot, it stands between the copies of its queue.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChunkRecord {
+    /// Group (4 bytes), log index (8), position (4), file size (4) and XXH3 of the file (8), all little-endian.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub summary: ::core::option::Option<ChunkSummary>,
+    /// This many bands count against no limit of the queue.
+    #[prost(uint32, tag = "3")]
+    pub begun_bands: u32,
+}
+/// What a queue knows about a chunk without reading it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChunkSummary {
+    #[prost(uint64, tag = "1")]
+    pub copies: u64,
+    /// As a queue's limit counts them.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// State time at which the first message arrived.
+    #[prost(uint64, tag = "3")]
+    pub oldest_ms: u64,
+    #[prost(bool, tag = "4")]
+    pub has_retained: bool,
+    /// A hash of the messages without their traces, which a replica may lack.
+    #[prost(fixed64, tag = "5")]
+    pub digest: u64,
+    /// The copies that expire, sorted by expiry and divided into about eight parts.
+    #[prost(message, repeated, tag = "6")]
+    pub bands: ::prost::alloc::vec::Vec<ExpiryBand>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpiryBand {
+    #[prost(uint64, tag = "1")]
+    pub first_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub copies: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+}
+/// Asks another replica for a piece of a chunk's file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub offset: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkResponse {
+    #[prost(enumeration = "chunk_response::State", tag = "1")]
+    pub state: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+}
+/// Nested message and enum types in `ChunkResponse`.
+pub mod chunk_response {
+    /// LOST: the file is damaged at all voters.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Unknown = 0,
+        Whole = 1,
+        Damaged = 2,
+        Lost = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unknown => "UNKNOWN",
+                Self::Whole => "WHOLE",
+                Self::Damaged => "DAMAGED",
+                Self::Lost => "LOST",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN" => Some(Self::Unknown),
+                "WHOLE" => Some(Self::Whole),
+                "DAMAGED" => Some(Self::Damaged),
+                "LOST" => Some(Self::Lost),
+                _ => None,
+            }
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftRequest {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    #[prost(oneof = "raft_request::Request", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "raft_request::Request", tags = "2, 3, 4, 5, 6, 7")]
     pub request: ::core::option::Option<raft_request::Request>,
 }
 /// Nested message and enum types in `RaftRequest`.
@@ -577,13 +700,15 @@ pub mod raft_request {
         Snapshot(super::SnapshotChunk),
         #[prost(message, tag = "6")]
         Transfer(super::TransferRequest),
+        #[prost(message, tag = "7")]
+        Chunk(super::ChunkRequest),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftResponse {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    #[prost(oneof = "raft_response::Response", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "raft_response::Response", tags = "2, 3, 4, 5, 6, 7")]
     pub response: ::core::option::Option<raft_response::Response>,
 }
 /// Nested message and enum types in `RaftResponse`.
@@ -601,6 +726,8 @@ pub mod raft_response {
         /// The group cannot handle the request now: it is not on this node, is stopping, or has too many requests in flight.
         #[prost(string, tag = "6")]
         Failed(::prost::alloc::string::String),
+        #[prost(message, tag = "7")]
+        Chunk(super::ChunkResponse),
     }
 }
 /// The leader or candidate of a term. `committed`: a quorum has granted the vote.
@@ -757,6 +884,9 @@ pub struct SnapshotMeta {
     /// The first entries of the latest terms, the oldest first. Empty from older versions.
     #[prost(message, repeated, tag = "5")]
     pub term_starts: ::prost::alloc::vec::Vec<LogId>,
+    /// The ids of the chunks that the state needs, one after the other. From feature level 10 on.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub chunks: ::prost::bytes::Bytes,
 }
 /// A chunk of the snapshot file on the leader's disk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -780,6 +910,9 @@ pub struct SnapshotResponse {
     /// The offset of the next expected chunk. Equals the size once the snapshot is installed.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
+    /// The receiver still has to fetch this much of the chunks that the snapshot lists. Each further request continues that.
+    #[prost(uint64, tag = "3")]
+    pub lacking_bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferRequest {
@@ -860,6 +993,9 @@ pub struct GroupEntry {
     /// It changes no state. From feature level 9 on.
     #[prost(message, optional, tag = "5")]
     pub comparison: ::core::option::Option<Comparison>,
+    /// From feature level 10 on.
+    #[prost(message, optional, tag = "6")]
+    pub spill: ::core::option::Option<SpillRule>,
 }
 /// A leader asks all replicas for a digest of their state after this entry. In a later entry it names its own digest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3187,7 +3323,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67, 68"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -3244,6 +3380,8 @@ pub mod group_record {
         PresenceEvent(super::PresenceEvent),
         #[prost(message, tag = "67")]
         SinkLane(super::SinkLaneRecord),
+        #[prost(message, tag = "68")]
+        Chunk(super::ChunkRecord),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.
@@ -3389,6 +3527,9 @@ pub struct SessionRecord {
     /// Since level 8: the latest refused QoS 2 publishes of the client, the oldest first.
     #[prost(message, repeated, tag = "70")]
     pub refusals: ::prost::alloc::vec::Vec<RefusalRecord>,
+    /// Since level 10: 1 + the number of copies behind the last one that must stay in memory. 0 = there is no such copy.
+    #[prost(uint32, tag = "71")]
+    pub behind_kept: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefusalRecord {
@@ -3442,6 +3583,9 @@ pub struct QueueRecord {
     /// Since level 8.
     #[prost(message, repeated, tag = "90")]
     pub former: ::prost::alloc::vec::Vec<FormerMemberRecord>,
+    /// As in SessionRecord.
+    #[prost(uint32, tag = "91")]
+    pub behind_kept: u32,
     /// Since level 9.
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
@@ -3654,6 +3798,22 @@ pub mod copy_record {
             }
         }
     }
+}
+/// The file of a chunk is a sequence of these, each with its length. The fields are those of StoredMessage and CopyRecord.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkCopy {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Publication>,
+    #[prost(uint64, tag = "2")]
+    pub expires_at_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    #[prost(uint32, tag = "4")]
+    pub qos: u32,
+    #[prost(bool, tag = "5")]
+    pub retain: bool,
+    #[prost(uint32, repeated, tag = "6")]
+    pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
 }
 /// Counts of copies by outcome, since the group was created.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4707,6 +4867,9 @@ pub struct GroupSize {
     /// The memory of all retained messages at the callee.
     #[prost(uint64, tag = "8")]
     pub node_retained_bytes: u64,
+    /// The size of the chunks of its queues.
+    #[prost(uint64, tag = "9")]
+    pub chunk_bytes: u64,
 }
 /// The state of a group, as far as a CONNECT at another node needs it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

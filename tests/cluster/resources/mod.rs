@@ -5,6 +5,7 @@ mod backpressure;
 mod idle;
 mod limits;
 mod link_backpressure;
+mod long_queues;
 mod memory;
 mod memory_guard;
 mod shortage;

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use flotte_tests::Version::{self, V5, V311};
 use flotte_tests::broker::fresh_dir;
+use flotte_tests::cluster::tiny_chunks;
 use flotte_tests::faults::slow::{Quality, SlowLink};
 use flotte_tests::{Client, connect, fresh, puback, subscribe, until};
 use rand::rngs::StdRng;
@@ -196,8 +197,8 @@ impl<'a> Run<'a> {
             match setting {
                 Setting::UpgradedFrom(old) if node <= setting.nodes() => launch.program(old),
                 // This node keeps payloads in files.
-                _ if node == 1 => launch.env("FLOTTE_SESSION__QUEUE_MEMORY", "16 KiB"),
-                _ => launch,
+                _ if node == 1 => tiny_chunks(launch).env("FLOTTE_SESSION__QUEUE_MEMORY", "16 KiB"),
+                _ => tiny_chunks(launch),
             }
         });
         if matches!(setting, Setting::UpgradedFrom(_)) {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use flotte_tests::cluster::tiny_chunks;
 use flotte_tests::{Client, Connect, Version, connect, disconnect, fresh, puback};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -51,7 +52,7 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
         Disks::Shared
     };
     let mut arena = Arena::start(nodes, disks, |_, launch| {
-        launch
+        tiny_chunks(launch)
             .env("FLOTTE_SYS__PRESENCE", true)
             .env("FLOTTE_AUTH__CLUSTER", "{}")
             .env("FLOTTE_AUTH__ALLOW_ANONYMOUS", true)

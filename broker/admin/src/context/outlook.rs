@@ -97,6 +97,7 @@ impl Outlook {
             memory_max: limit(budget.memory_max),
             disk_bytes: budget.disk_bytes,
             disk_max: limit(budget.disk_max),
+            outage_s: shared.cluster().backlog_outage_s(),
             full_in_s: self
                 .own()
                 .notice

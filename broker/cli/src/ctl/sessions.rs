@@ -78,6 +78,12 @@ pub(super) fn run(
                     node.name,
                     backlogs::budget(budget, first_limit.as_ref())
                 ));
+                if let Some(seconds) = budget.outage_s {
+                    note(format_args!(
+                        "at the present traffic, its disk would carry an outage of {}",
+                        duration(seconds)
+                    ));
+                }
             }
             Ok(exit)
         }

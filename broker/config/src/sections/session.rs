@@ -25,20 +25,23 @@ section! {
         /// for a session that ends with its connection. A reload reaches such a session at its next CONNECT.
         queue_max_messages: Option<u32> = None, in MESSAGES, reload Value;
         /// The maximum size of a queue; each message counts 128 extra bytes. A single larger message may be queued alone. Unset:
-        /// 4 GiB for a durable session or shared subscription, and 64 MiB for a session that ends with its connection.
+        /// 1 TiB for a durable session or shared subscription, and 64 MiB for a session that ends with its connection.
         queue_max_bytes: Option<Size> = None, in BYTES, reload Value;
         /// Other limits for some durable queues: [[session.queue]] with patterns for `client` and `user`, or for `share` (the
         /// NAME in $share/NAME/FILTER), and with `max_messages`, `max_bytes` or `overflow`. In a pattern, `*` matches any text
         /// and `?` one character. The first table whose patterns all match decides. What it leaves out comes from this section.
         queue: Vec<QueueRule> = Vec::new(), reload Value;
+        /// A durable queue with this many unsent messages, or twice as many KiB, keeps them on disk instead of in memory. If memory
+        /// is short, that begins at 2,048. 0 means never. The value at the leader of a session group counts.
+        queue_spill_messages: u32 = 16_384, in 0..=100_000_000, reload Value;
         /// While durable queues take more memory than this on a node, it stores further payloads in files. Unset: 128 MiB. At
         /// most a quarter of `backlog_memory` counts, or about a tenth of `limits.memory_high_water` if that key is unset.
         queue_memory: Option<Size> = None, in 0..=1_099_511_627_776;
         /// The maximum memory of all durable queues on a node. Beyond it, the largest queues count as full, and their `overflow`
         /// applies. Unset: whatever keeps the node below 7/8 of `limits.memory_high_water`.
         backlog_memory: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
-        /// Like `backlog_memory`, for the size of all queued messages on a node. They need five times their size on disk. Unset:
-        /// about a fifth of the space that other files leave on the volume.
+        /// Like `backlog_memory`, for the size of all queued messages on a node. Those that long queues keep on disk count half.
+        /// The volume needs five times this size. Unset: about a fifth of the space that other files leave on the volume.
         backlog_disk: Option<Size> = None, in 1_048_576..=1_125_899_906_842_624, reload Value;
         /// Whether QoS 0 messages are queued for an offline client.
         queue_qos0: bool = false;
@@ -102,7 +105,7 @@ impl Config {
 
     /// The limits of a durable queue under a rule, or under none.
     pub fn durable_limits(&self, rule: Option<&QueueRule>) -> QueueLimits {
-        let usual = self.limits_or(u32::MAX, Size::mib(4_096));
+        let usual = self.limits_or(u32::MAX, Size::mib(1 << 20));
         rule.map_or(usual, |rule| QueueLimits {
             messages: rule.max_messages.unwrap_or(usual.messages),
             bytes: rule.max_bytes.unwrap_or(usual.bytes),

@@ -71,7 +71,11 @@ pub fn limit_warnings(config: &Config, capacity: Capacity) -> Vec<String> {
     }
     let mut compare_queue =
         |key: &dyn Fn(&str) -> String, messages: Option<u32>, size: Option<Size>| {
-            let needed = messages.map(|count| u64::from(count) * MESSAGE_BYTES);
+            // A long queue lies on disk, where it counts half.
+            let spills = session.queue_spill_messages > 0;
+            let needed = messages
+                .filter(|_| !spills)
+                .map(|count| u64::from(count) * MESSAGE_BYTES);
             compare(
                 &key("messages"),
                 needed,
@@ -80,7 +84,7 @@ pub fn limit_warnings(config: &Config, capacity: Capacity) -> Vec<String> {
             );
             compare(
                 &key("bytes"),
-                bytes(size),
+                bytes(size).map(|size| if spills { size / 2 } else { size }),
                 "`session.backlog_disk`",
                 capacity.backlog_disk_bytes,
             );
@@ -162,7 +166,7 @@ mod tests {
         assert!(warnings(&format!("{limits}[session]\nqueue_max_messages = 9_000")).is_empty());
         for (text, key) in [
             (
-                "[session]\nqueue_max_messages = 900_000",
+                "[session]\nqueue_spill_messages = 0\nqueue_max_messages = 900_000",
                 "`session.queue_max_messages`",
             ),
             (
@@ -171,7 +175,7 @@ mod tests {
             ),
             ("[retained]\nmax_bytes = '1 GiB'", "`retained.max_bytes`"),
             (
-                "[session]\nbacklog_disk = '1G'\nqueue = [{ user = 'u', max_bytes = '2G' }]",
+                "[session]\nbacklog_disk = '1G'\nqueue = [{ user = 'u', max_bytes = '3G' }]",
                 "`max_bytes` of [[session.queue]] table 1",
             ),
         ] {

@@ -132,6 +132,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_quarantined_nodes", "Nodes with damaged, outdated, cloned or forked data that this node knows of"),
     ("flotte_disk_damaged", "1 while a damaged file is not replaced yet, so the node could not start again"),
     ("flotte_journal_bytes", "Size of the journal"),
+    ("flotte_chunks_bytes", "Size of the files with the messages of long queues"),
     ("flotte_snapshots_bytes", "Size of the newest snapshots of all groups together"),
     ("flotte_raft_snapshot_bytes", "Size of the newest snapshot, by group"),
     ("flotte_lease_seconds_left", "How long this node may still serve"),

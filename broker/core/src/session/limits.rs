@@ -82,6 +82,7 @@ pub fn backlog_config(config: &Config) -> BacklogConfig {
         ..QueueRule::default()
     };
     BacklogConfig {
+        spill_copies: session.queue_spill_messages,
         rules: iter::once(bridges).chain(rules).chain([others]).collect(),
         limits: SetLimits {
             memory_bytes: session.backlog_memory.map(Size::value),

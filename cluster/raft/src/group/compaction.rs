@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use flotte_cluster_chunks::ChunkFile;
 use futures::future::BoxFuture;
 
 use super::Group;
 use crate::snapshot::SnapshotError;
+use crate::snapshot::chunks::Repair;
 use crate::status::Stopped;
 
 impl Group {
@@ -38,6 +40,27 @@ impl Group {
     /// Whether [`Group::snapshot`] must replace a damaged snapshot. `None` if that cannot be told at this moment.
     pub fn has_damaged_snapshot(&self) -> Option<bool> {
         self.inner.snapshots.is_damaged()
+    }
+
+    /// Fetches a damaged chunk from another voter.
+    pub fn repair_chunk<'a>(&'a self, file: &'a ChunkFile) -> BoxFuture<'a, Repair> {
+        Box::pin(async move {
+            let (host, mut voters) = (&self.inner.host, self.status().voters.to_vec());
+            if voters.is_empty() {
+                return Repair::Unanswered;
+            }
+            voters.retain(|id| *id != host.node_id);
+            voters.sort_by_cached_key(|id| !host.network.connected(*id));
+            self.inner
+                .snapshots
+                .repair_chunk(&host.network, &voters, file)
+                .await
+        })
+    }
+
+    /// About how many bytes a new replica has to copy: the next snapshot and the chunks. Visits all chunks.
+    pub fn stored_bytes(&self) -> u64 {
+        self.live_bytes() + self.inner.snapshots.chunks().bytes_of(self.id())
     }
 
     /// Bytes of the newest snapshot, roughly the size of the state. 0 if there is no snapshot.

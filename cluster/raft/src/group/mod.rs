@@ -323,7 +323,7 @@ impl Group {
         match (self.inner.holds.rest(id), matched) {
             (Some((index, rest)), _) if matched < Some(index) => rest + log_after(index),
             (_, Some(index)) if first <= index + 1 => log_after(index),
-            _ => self.live_bytes(),
+            _ => self.stored_bytes(),
         }
     }
 

@@ -57,6 +57,7 @@ impl Inner {
             append_timeout: Duration::from_millis(2 * config.election_max_ms),
             urgent: Arc::clone(&urgent),
             holds: holds.clone(),
+            snapshots: Arc::clone(&snapshots),
         };
         let seen = log.seen().map_err(|error| unstored(id, error))?;
         let is_behind = log.is_behind().map_err(|error| unstored(id, error))?;
@@ -69,13 +70,7 @@ impl Inner {
             .await
             .map_err(|error| unstored(id, error))?;
         quorum_loss.watch(&raft);
-        let purges = Purges::new(
-            raft.clone(),
-            host,
-            id,
-            holds.clone(),
-            Arc::clone(&snapshots),
-        );
+        let purges = Purges::new(raft.clone(), host, id, holds.clone(), snapshots.clone());
         let inbound = Inbound::new(host, id, raft.clone(), Arc::clone(&snapshots), seen);
         let inner = Self {
             id,

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_chunks::{ChunkFile, ChunkId};
 use flotte_proto as proto;
 use prost::Message;
 
@@ -25,8 +26,8 @@ pub(super) const MAGIC: &[u8; 8] = b"FLOTSNP1";
 /// Magic and length of meta.
 pub(super) const HEAD_LEN: u64 = 12;
 const CRC_LEN: u64 = 4;
-/// The metadata lists the members. This limit allows thousands of them.
-pub(super) const META_LEN_MAX: u32 = 1 << 20;
+/// The metadata lists the members and the chunks. This limit allows millions of chunks.
+pub(super) const META_LEN_MAX: u32 = 1 << 30;
 pub(super) const COPY_BYTES: usize = 256 << 10;
 
 /// A temporary file.
@@ -80,6 +81,21 @@ pub struct SnapshotFile {
     pub(super) staged: Option<Arc<Staged>>,
     /// From the header. Empty for a file that this process has written.
     pub history: History,
+    pub chunks: Listed,
+}
+
+/// The chunks that a snapshot lists.
+#[derive(Clone, Debug, Default)]
+pub struct Listed {
+    pub ids: Arc<[ChunkId]>,
+    /// Keeps them on disk while the snapshot is sent or installed. Empty before that.
+    pub files: Arc<[ChunkFile]>,
+}
+
+impl Listed {
+    pub fn bytes(&self) -> u64 {
+        self.ids.iter().map(|id| u64::from(id.bytes)).sum()
+    }
 }
 
 impl SnapshotFile {
@@ -127,6 +143,10 @@ impl SnapshotFile {
         }
         let starts = meta.term_starts.iter().copied().map(codec::log_id_in);
         let history = History::of_snapshot(starts, meta.last.map(codec::log_id_in));
+        let chunks = Listed {
+            ids: ChunkId::decode(&meta.chunks).collect(),
+            ..Listed::default()
+        };
         let meta = codec::meta_in(meta).map_err(|_| corrupt("its header is invalid"))?;
         let file = Self {
             shared: SharedFile::new(file),
@@ -134,6 +154,7 @@ impl SnapshotFile {
             state_at,
             staged: None,
             history,
+            chunks,
         };
         Ok((meta, file))
     }

@@ -2,27 +2,30 @@
 //! newest, as `<group number>-<index>.snap`. A file is synced before it gets this name, so a failed check means a disk fault.
 //! At a start, such a file causes an error that names it. A running node replaces it. This module does not interpret the state.
 
+pub mod chunks;
 mod file;
 mod scrub;
 pub mod sender;
+mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use file::{COPY_BYTES, HEAD_LEN, MAGIC, META_LEN_MAX, SharedFile};
+use file::{COPY_BYTES, HEAD_LEN, Listed, MAGIC, META_LEN_MAX, SharedFile};
 pub use file::{SnapshotFile, Staged};
 use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::dirs;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::machine::FrozenState;
+use flotte_cluster_chunks::ChunkId;
 use parking_lot::Mutex;
 use prost::Message;
+use store::Dir;
+pub use store::SnapshotStore;
 
 use super::codec;
 use super::history::History;
@@ -52,115 +55,6 @@ impl From<SnapshotError> for io::Error {
     }
 }
 
-/// The directory of all groups' snapshots.
-#[derive(Clone, Debug)]
-pub struct SnapshotStore {
-    dir: Arc<Dir>,
-}
-
-#[derive(Debug)]
-struct Dir {
-    path: PathBuf,
-    /// Kept open for syncing. The sync runs under a lock, so it must not wait for a free file descriptor.
-    handle: File,
-    /// Lets only one group at a time write a snapshot.
-    turn: tokio::sync::Mutex<()>,
-    /// The groups that have a snapshot.
-    groups: Mutex<BTreeSet<GroupId>>,
-    /// Numbers the temporary files. A stopped replica may still write one, so the next replica of its group must not start at 0.
-    staged: AtomicU64,
-    /// Snapshots that were verified at the start. Each waits here for its replica.
-    verified: Mutex<BTreeMap<GroupId, Stored>>,
-}
-
-impl SnapshotStore {
-    /// Creates the directory if it is missing, and removes the temporary files of a previous run.
-    pub fn open(dir: &Path) -> Result<Self, SnapshotError> {
-        let failed = |source| SnapshotError::Io {
-            path: dir.to_owned(),
-            source,
-        };
-        dirs::create(dir).map_err(failed)?;
-        let mut groups = BTreeSet::new();
-        for entry in retry_on_shortage(|| fs::read_dir(dir)).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
-            if path.extension().is_some_and(|extension| extension == "tmp") {
-                fs::remove_file(&path).map_err(failed)?;
-            } else {
-                groups.extend(group_of(&path));
-            }
-        }
-        let dir = Dir {
-            path: dir.to_owned(),
-            handle: retry_on_shortage(|| File::open(dir)).map_err(failed)?,
-            turn: tokio::sync::Mutex::default(),
-            groups: Mutex::new(groups),
-            staged: AtomicU64::new(0),
-            verified: Mutex::default(),
-        };
-        Ok(Self { dir: Arc::new(dir) })
-    }
-
-    /// Total bytes of the selected groups' files, including files that are being written or received, or were just replaced.
-    pub fn bytes_of(&self, is_one: impl Fn(GroupId) -> bool) -> u64 {
-        let entries = fs::read_dir(&self.dir.path).into_iter().flatten().flatten();
-        let theirs = entries.filter(|entry| group_of(&entry.path()).is_some_and(&is_one));
-        // A file that was deleted in the meantime counts as 0.
-        let bytes = theirs.map(|entry| entry.metadata().map_or(0, |file| file.len()));
-        bytes.sum()
-    }
-
-    /// The snapshots of one group. Reads and checks the newest one.
-    pub(super) fn group(&self, group: GroupId) -> Result<GroupSnapshots, SnapshotError> {
-        let snapshots = GroupSnapshots::new(&self.dir, group);
-        let verified = self.dir.verified.lock().remove(&group);
-        if let Some(stored) =
-            verified.map_or_else(|| snapshots.read_newest(), |one| Ok(Some(one)))?
-        {
-            snapshots.sizes.lock().file = stored.file.size;
-            snapshots
-                .history
-                .lock()
-                .handle_snapshot(&stored.file.history);
-            *snapshots.current.lock() = Some(stored);
-        }
-        Ok(snapshots)
-    }
-
-    /// Checks the newest snapshot of a group before its replica starts. It must cover the log up to the index `purged`. Blocks.
-    pub(super) fn verify(&self, group: GroupId, purged: Option<u64>) -> Result<(), SnapshotError> {
-        let newest = GroupSnapshots::new(&self.dir, group).read_newest()?;
-        if newest.as_ref().map(|one| index_of(&one.meta)) < purged {
-            let path = self.dir.path.join(format!("{}-*.snap", group.0));
-            return Err(SnapshotError::Corrupt {
-                path,
-                reason: "the file is missing",
-            });
-        }
-        self.dir
-            .verified
-            .lock()
-            .extend(newest.map(|one| (group, one)));
-        Ok(())
-    }
-
-    /// Tells whether the group has a snapshot here. Does not read the disk.
-    pub fn has(&self, group: GroupId) -> bool {
-        self.dir.groups.lock().contains(&group)
-    }
-
-    /// Removes all snapshots of a group that no longer has a replica on this node. Blocks.
-    pub(super) fn forget(&self, group: GroupId) -> Result<(), SnapshotError> {
-        self.dir.groups.lock().remove(&group);
-        self.dir.verified.lock().remove(&group);
-        let snapshots = GroupSnapshots::new(&self.dir, group);
-        for index in snapshots.indices()? {
-            snapshots.remove(index);
-        }
-        snapshots.sync_dir()
-    }
-}
-
 /// A snapshot file and its metadata.
 #[derive(Clone, Debug)]
 pub struct Stored {
@@ -177,6 +71,7 @@ impl Stored {
             state_at: 0,
             staged: None,
             history: History::default(),
+            chunks: Listed::default(),
         };
         let meta = SnapshotMeta::default();
         Ok(Self { meta, file })
@@ -310,10 +205,17 @@ impl GroupSnapshots {
                 .starts_upto(index_of(meta))
                 .map(codec::log_id_out),
         );
+        let ids = state.chunks();
+        header.chunks = ChunkId::encode(&ids);
+        let chunks = Listed {
+            files: self.dir.chunks.files(&ids),
+            ids: ids.into(),
+        };
+        self.dir.chunks.sync(&chunks.files).map_err(failed)?;
         let encoded = header.encode_to_vec();
         let length = u32::try_from(encoded.len()).unwrap_or(u32::MAX);
         if length > META_LEN_MAX {
-            return Err(failed(io::Error::other("the membership is too large")));
+            return Err(failed(io::Error::other("its header is too large")));
         }
         out.write_all(MAGIC).map_err(failed)?;
         out.write_all(&length.to_le_bytes()).map_err(failed)?;
@@ -332,6 +234,7 @@ impl GroupSnapshots {
             state_at: HEAD_LEN + u64::from(length),
             staged: None,
             history: History::default(),
+            chunks,
         };
         let meta = meta.clone();
         self.commit(&staged.path, Stored { meta, file }, Some(live))
@@ -348,7 +251,13 @@ impl GroupSnapshots {
             path: path.clone(),
             source,
         })?;
-        let (meta, file) = SnapshotFile::check(file, &path, self.group)?;
+        let (meta, mut file) = SnapshotFile::check(file, &path, self.group)?;
+        // The previous process may have ended before the new name was durable.
+        self.sync_dir()?;
+        file.chunks.files = self
+            .dir
+            .chunks
+            .pin(self.group, index_of(&meta), &file.chunks.ids);
         indices.into_iter().for_each(|older| self.remove(older));
         Ok(Some(Stored { meta, file }))
     }
@@ -416,7 +325,7 @@ impl GroupSnapshots {
     fn commit(
         &self,
         temporary: &Path,
-        stored: Stored,
+        mut stored: Stored,
         live: Option<u64>,
     ) -> Result<Stored, SnapshotError> {
         let mut current = self.current.lock();
@@ -432,6 +341,8 @@ impl GroupSnapshots {
         fs::rename(temporary, &path).map_err(|source| SnapshotError::Io { path, source })?;
         self.dir.groups.lock().insert(self.group);
         self.sync_dir()?;
+        let chunks = &mut stored.file.chunks;
+        chunks.files = self.dir.chunks.pin(self.group, index, &chunks.ids);
         {
             let mut sizes = self.sizes.lock();
             (sizes.file, sizes.live) = (stored.file.size, live.unwrap_or(sizes.live));
@@ -487,11 +398,6 @@ impl GroupSnapshots {
                 source,
             })
     }
-}
-
-fn group_of(file: &Path) -> Option<GroupId> {
-    let (number, _) = file.file_name()?.to_str()?.split_once('-')?;
-    number.parse().ok().map(GroupId)
 }
 
 fn index_of(meta: &SnapshotMeta) -> u64 {
@@ -633,6 +539,7 @@ mod tests {
             state_at: 0,
             staged: None,
             history: History::default(),
+            chunks: Listed::default(),
         };
         let stored = Stored {
             meta: meta(5),

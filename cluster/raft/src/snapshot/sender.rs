@@ -42,7 +42,8 @@ pub async fn send(
     let (group, file) = (client.peers.group, snapshot.snapshot);
     let last = snapshot.meta.last_log_id.as_ref().map(codec::log_id_out);
     let index = last.map_or(0, |id| id.index);
-    let hold = client.peers.holds.begin(client.target, index, file.size);
+    let size = file.size + file.chunks.bytes();
+    let hold = client.peers.holds.begin(client.target, index, size);
     let sent = counter!("flotte_raft_snapshot_sent_bytes_total", "group" => group.to_string());
     let (mut offset, mut stalls, mut reported) = (0, 0, Instant::now());
     loop {
@@ -73,21 +74,27 @@ pub async fn send(
         };
         sent.increment(bytes);
         let theirs = codec::vote_in(received.vote).map_err(malformed)?;
-        hold.advance(received.offset);
+        let is_fetching = received.lacking_bytes > 0;
+        let arrived = if is_fetching || received.offset >= file.size {
+            size.saturating_sub(received.lacking_bytes)
+        } else {
+            received.offset
+        };
+        hold.advance(arrived);
         if received.offset >= file.size || theirs > *vote {
             hold.finish();
             return Ok(SnapshotResponse::new(theirs));
         }
-        stalls += u32::from(received.offset <= offset);
-        if stalls > CHUNK_STALLS_MAX {
-            let error = NetworkError::from_string("the receiver makes no progress");
+        stalls += u32::from(received.offset <= offset && !is_fetching);
+        if stalls > CHUNK_STALLS_MAX || client.peers.snapshots.is_in_the_way(&file) {
+            let error = NetworkError::from_string("the receiver makes too little progress");
             return Err(StreamingError::Network(error));
         }
         offset = received.offset;
         if reported.elapsed() >= REPORT_EVERY {
             reported = Instant::now();
-            let percent = offset * 100 / file.size;
-            tracing::info!(%group, to = %client.target, percent, size = file.size, "sending a snapshot");
+            let percent = arrived * 100 / size;
+            tracing::info!(%group, to = %client.target, percent, size, "sending a snapshot");
         }
     }
 }

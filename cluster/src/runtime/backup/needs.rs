@@ -3,24 +3,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_sinks::LaneId;
 use flotte_cluster_state::group::{BacklogSum, Stored};
 use flotte_cluster_state::meta::ReplicaSet;
 use flotte_cluster_steps::clients::fitting::Need;
+use flotte_cluster_steps::clients::spilling::QUEUE_MEMORY_BYTES;
 use flotte_proto::backup_record::Record;
-use flotte_proto::{BackupMessage, BackupQueued};
+use flotte_proto::{BackupMessage, BackupQueueSize, BackupQueued};
 
 use super::lanes::RestoredLanes;
 use crate::disk_space::BACKLOG_DISK_FACTOR;
 use crate::runtime::members::outgrown_groups::update_sizes;
 use crate::runtime::node::Node;
 
+/// A longer queue gets chunks when the memory is short.
+const LONG_MESSAGES: u64 = 4_096;
+
 /// The least that each session group of this cluster needs for the records of a file. Retained messages have their own budget.
 pub struct RestoreNeeds {
     groups: u32,
     lanes: RestoredLanes,
     needs: BTreeMap<GroupId, Need>,
+    /// The queues that will get chunks. `None` if the cluster makes none.
+    long: Option<BTreeSet<Bytes>>,
 }
 
 impl RestoreNeeds {
@@ -29,6 +37,28 @@ impl RestoreNeeds {
             groups,
             lanes: RestoredLanes::new(groups, level),
             needs: BTreeMap::new(),
+            long: None,
+        }
+    }
+
+    /// Counts only the head and the tail of a long queue as memory, if `spills`.
+    pub(crate) fn spilling(self, spills: bool) -> Self {
+        Self {
+            long: spills.then(BTreeSet::new),
+            ..self
+        }
+    }
+
+    fn note_size(&mut self, name: &Bytes, size: Option<BackupQueueSize>) {
+        if let Some(long) = &mut self.long
+            && size.is_some_and(|size| size.messages > LONG_MESSAGES)
+        {
+            long.insert(Bytes::copy_from_slice(name));
+            self.needs
+                .entry(GroupId::of(name, self.groups))
+                .or_default()
+                .backlog
+                .memory_bytes += 2 * QUEUE_MEMORY_BYTES;
         }
     }
 
@@ -38,21 +68,36 @@ impl RestoreNeeds {
             Record::Session(one) if !one.continued => {
                 let group = GroupId::of(&one.client, self.groups);
                 self.needs.entry(group).or_default().clients.sessions += 1;
+                if !LaneId::is_dead(&one.client) {
+                    self.note_size(&one.client, one.size);
+                }
             }
             Record::Share(one) => {
                 self.lanes.learn(one);
+                self.note_size(&one.share, one.size);
             }
             Record::Queued(BackupQueued {
                 message: Some(message),
                 copies,
             }) => {
                 let mut holders = BTreeSet::new();
+                let bytes = (message.topic.len() + message.payload.len()) as u64;
+                // A message of more queues may stay in memory.
+                let is_in_chunks = copies.len() <= 2
+                    && self
+                        .long
+                        .as_ref()
+                        .is_some_and(|long| copies.iter().all(|copy| long.contains(&copy.queue)));
                 for group in copies.iter().map(|copy| self.lanes.group_of(copy)) {
                     let backlog = &mut self.needs.entry(group).or_default().backlog;
+                    if is_in_chunks {
+                        backlog.disk_bytes += bytes;
+                        continue;
+                    }
                     backlog.memory_bytes += BacklogSum::COPY_MEMORY_BYTES;
                     if holders.insert(group) {
                         backlog.memory_bytes += least_memory(message);
-                        backlog.disk_bytes += (message.topic.len() + message.payload.len()) as u64;
+                        backlog.disk_bytes += bytes;
                     }
                 }
             }

@@ -83,7 +83,10 @@ async fn give_up_lagging(node: &Node, incarnation: &Incarnation) {
         {
             let queued = here.machine.backlog().disk_bytes;
             // The limit already leaves space for the other data of this replica.
-            let other = here.group.live_bytes().saturating_sub(queued);
+            let other = here
+                .group
+                .live_bytes()
+                .saturating_sub(here.machine.backlog().snapshot_bytes());
             // A snapshot may still hold queues that have drained since. It needs less than half of the space of a live queue.
             let bytes = size
                 .backlog_bytes

@@ -192,7 +192,7 @@ async fn start_replica(
     let groups = node.meta.read().placement().len();
     let payloads = Some(payloads.of_one(groups));
     let machine = GroupMachine::watched(id, node.remote.watchers(id), payloads);
-    let machine = Arc::new(machine);
+    let machine = Arc::new(machine.with_chunks(node.host.snapshots.chunks()));
     let group = Group::start(id, GroupConfig::sessions(), machine.clone(), &node.host);
     let group = group.await.map_err(|e| e.to_string())?;
     let is_first = assigned.first.contains(&node.id);
@@ -211,7 +211,11 @@ async fn start_replica(
         group.clone(),
         Arc::clone(&time),
         Arc::clone(&node.meta),
-        Box::new(move || weak.upgrade().map_or(0, |node| node.copies_max(id))),
+        Box::new(move || {
+            weak.upgrade().map_or((0, None), |node| {
+                (node.copies_max(id), Some(node.backlogs.spill_rule()))
+            })
+        }),
         stop.clone(),
     );
     sync_time(node, group.clone(), time, &stop);

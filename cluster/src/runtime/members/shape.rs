@@ -96,7 +96,7 @@ impl Membership {
             let lacking = assigned.incoming().map(|to| group.bytes_lacking(to));
             let lacking: Vec<u64> = lacking.collect();
             // The log of a busy group can be larger than its data.
-            let sizes = lacking.iter().map(|left| group.live_bytes().max(*left));
+            let sizes = lacking.iter().map(|left| group.stored_bytes().max(*left));
             (group.is_leader() && !lacking.is_empty()).then(|| Copying {
                 id: *id,
                 bytes: sizes.sum(),

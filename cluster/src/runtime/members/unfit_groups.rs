@@ -97,6 +97,7 @@ fn size_of_group(node: &Node, replica: &Replica) -> GroupSize {
         memory_bytes: held.memory_bytes,
         least_memory_bytes: held.least_memory_bytes,
         backlog_bytes: held.disk_bytes,
+        chunk_bytes: held.chunks.file_bytes,
         snapshot_bytes: group.live_bytes().max(group.snapshot_bytes()),
         usage: Some(replica.machine.users().all().into()),
         retained_memory_bytes,
@@ -320,7 +321,9 @@ pub async fn ask_size(
     });
     sizes.reduce(|one, other| GroupSize {
         node_retained_bytes: one.node_retained_bytes.max(other.node_retained_bytes),
-        ..std::cmp::max_by_key(one, other, |size| size.snapshot_bytes)
+        ..std::cmp::max_by_key(one, other, |size| {
+            size.snapshot_bytes.saturating_add(size.chunk_bytes)
+        })
     })
 }
 
@@ -368,7 +371,14 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         .iter()
         .filter(|(other, one)| **other != id && one.unfit_since.is_none());
     let (mut promised, mut snapshot_bytes) = (Need::default(), verdict.size.snapshot_bytes);
+    let chunks_of = |id, one: &Verdict| {
+        one.size
+            .chunk_bytes
+            .saturating_sub(node.host.snapshots.chunks().bytes_of(id))
+    };
+    let mut chunk_bytes = chunks_of(id, verdict);
     for (other, one) in coming {
+        chunk_bytes += chunks_of(*other, one);
         // What has arrived already is no longer free.
         let arrived = |here: Replica| (here.machine.backlog(), here.group.live_bytes());
         let (held, stored) = node.replica(*other).map(arrived).unwrap_or_default();
@@ -408,9 +418,11 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
     let mut lack = capacity.lack(need(&verdict.size));
     let usage = node.disk.usage();
     if usage.total > 0 {
-        lack.disk_bytes = lack
-            .disk_bytes
-            .max(node.config.disk.lacking_for(snapshot_bytes, &usage));
+        lack.disk_bytes = lack.disk_bytes.max(node.config.disk.lacking_for(
+            snapshot_bytes,
+            chunk_bytes,
+            &usage,
+        ));
     }
     lack
 }

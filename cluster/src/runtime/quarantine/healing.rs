@@ -115,6 +115,7 @@ fn check_volume(config: &Config, cause: Cause) -> Result<(), String> {
     // The content of the snapshots comes a second time as payload files.
     let needed = bytes_in(&dir.join("journal"))
         + 2 * bytes_in(&dir.join("snapshots"))
+        + bytes_in(&dir.join("snapshots/chunks"))
         + config.disk.reserve_bytes;
     let (free, _) = space(dir).map_err(|error| error.to_string())?;
     if free < needed {

@@ -279,7 +279,10 @@ fn read_local(node: &Node) -> Result<Local, RecoveryError> {
         if plan.last_index.is_some() {
             let running = node.replica(id).map(|one| (one.group, one.machine));
             let payloads = Some(node.recovery.payloads.of_one(local.ends.len()));
-            let empty = || GroupMachine::watched(id, Arc::default(), payloads);
+            let empty = || {
+                GroupMachine::watched(id, Arc::default(), payloads)
+                    .with_chunks(&node.host.snapshots.chunks().view())
+            };
             let (machine, voters) = newest(node, id, running, empty)?;
             let state = machine.read();
             local.is_restoring |= state.is_restoring();

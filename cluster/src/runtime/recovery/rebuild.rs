@@ -6,6 +6,7 @@ use std::path::Path;
 
 use flotte_cluster_base::fatal::{FatalSignal, RECOVERY_FAILED};
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::machine::Machine as _;
 use flotte_cluster_journal::Journal;
 use flotte_cluster_raft::{NodeInfo, Replicas, SnapshotStore};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
@@ -81,7 +82,8 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
     let (dir, memory) = (staging.join("payloads"), config.queue_memory_bytes);
     let payloads = PayloadDir::open(dir, memory, FatalSignal::new())?;
     for group in groups {
-        let machine = GroupMachine::watched(group, Default::default(), Some(payloads.clone()));
+        let machine = GroupMachine::watched(group, Default::default(), Some(payloads.clone()))
+            .with_chunks(old.snapshots.chunks());
         if held.contains_key(&group) {
             old.replay(group, &machine).map_err(failed(group))?;
         }
@@ -94,6 +96,10 @@ async fn build(config: &Config, old_store: &Store, staging: &Path) -> Result<(),
         machine.recover_lanes(group, count, &lanes);
         let nodes = machine.read().proposers();
         meta.recover_group(group, nodes, machine.read().wanted_routes());
+        new.snapshots
+            .chunks()
+            .import(old.snapshots.chunks(), &machine.freeze().chunks())
+            .map_err(failed(group))?;
         let seeded = new.seed(group, start, id, info.clone(), &machine).await;
         seeded.map_err(failed(group))?;
     }

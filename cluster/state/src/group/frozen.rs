@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 
 use flotte_cluster_base::machine::FrozenState;
+use flotte_cluster_chunks::ChunkId;
 use flotte_mqtt::topic::NameTree;
 use flotte_proto::{AssemblyRecord, ClientRecord, DigestPart, GroupRecord, group_record};
 
@@ -133,6 +134,13 @@ impl FrozenState for Frozen {
         let mut writer = snapshot::Writer::new(out);
         self.emit(|record| writer.put(&record))?;
         writer.finish()
+    }
+
+    fn chunks(&self) -> Vec<ChunkId> {
+        self.sessions
+            .chunk_ids()
+            .chain(self.shares.iter().flat_map(FrozenSession::chunks))
+            .collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The state of a session group behind a lock. Consensus applies entries to it, and the leader's runtime reads it.
 
 use std::collections::BTreeSet;
-use std::io::Read;
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
 use flotte_cluster_base::task::long_step;
+use flotte_cluster_chunks::ChunkStore;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
@@ -124,6 +125,12 @@ impl GroupMachine {
         }
     }
 
+    /// Names the store for the chunks of long queues. Without it, they stay in memory.
+    pub fn with_chunks(mut self, store: &ChunkStore) -> Self {
+        self.state.get_mut().sessions.paging.store = store.clone();
+        self
+    }
+
     pub fn group(&self) -> GroupId {
         self.group
     }
@@ -137,6 +144,22 @@ impl GroupMachine {
     fn write(&self) -> RwLockWriteGuard<'_, GroupState> {
         let locked = self.state.try_write_for(LOCKED_WITHIN);
         locked.unwrap_or_else(|| long_step(|| self.state.write()))
+    }
+
+    /// Runs the paging after an entry. The state is unlocked while the disk works.
+    fn page<'a>(
+        &'a self,
+        mut state: RwLockWriteGuard<'a, GroupState>,
+        effects: &mut Effects,
+    ) -> io::Result<RwLockWriteGuard<'a, GroupState>> {
+        if let Some(mut round) = state.begin_round(self.group) {
+            while state.advance_round(&mut round, effects)? {
+                drop(state);
+                long_step(|| round.run_io())?;
+                state = self.write();
+            }
+        }
+        Ok(state)
     }
 
     /// Starts to watch this replica for a backup.
@@ -231,9 +254,12 @@ impl Machine for GroupMachine {
     fn apply(&self, index: u64, _term: u64, entry: Bytes) -> Result<Bytes, Fatal> {
         let mut effects = Effects::default();
         let mut state = self.write();
-        let reply = state.apply(self.group, index, &entry, &mut effects);
+        let reply = state.apply_commands(self.group, index, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
         self.last_epoch.store(state.last_epoch(), Ordering::Release);
+        let state = self
+            .page(state, &mut effects)
+            .map_err(|error| Fatal(error.to_string()))?;
         *self.backlog.lock() = state.backlog();
         if self.remote_polls.is_asked() {
             let home =
@@ -291,7 +317,8 @@ impl Machine for GroupMachine {
     }
 
     fn restore(&self, _index: u64, data: &mut dyn Read) -> Result<(), RestoreError> {
-        let mut restoring = Restoring::new(self.payloads.as_ref());
+        let mut restoring =
+            Restoring::new(self.payloads.as_ref()).with_chunks(self.read().chunk_store());
         snapshot::read_records(data, |record| restoring.restore(record))
             .map_err(|e| RestoreError::Format(e.to_string()))?;
         let state = restoring.done().map_err(RestoreError::Format)?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
+use flotte_cluster_chunks::ChunkStore;
 use flotte_proto::{
     AssemblyRecord, ClientRecord, GroupHead, GroupRecord, OutboxRecord, PendingKickRecord,
     SinkLaneRecord, group_record, meta_record,
@@ -35,6 +36,12 @@ impl Restoring {
             state: GroupState::new(payloads),
             ..Self::default()
         }
+    }
+
+    /// Names the store that has the chunks of the snapshot.
+    pub fn with_chunks(mut self, store: ChunkStore) -> Self {
+        self.state.sessions.paging.store = store;
+        self
     }
 
     pub fn restore(&mut self, record: GroupRecord) -> Result<(), String> {
@@ -185,6 +192,7 @@ impl GroupState {
                 self.clients.insert(&id, client);
             }
             R::Copies(record) => self.sessions.restore_copies(record, read)?,
+            R::Chunk(record) => self.sessions.restore_chunk(record, read)?,
             R::Queue(record) => self.sessions.restore_share(record, read)?,
             R::Moves(record) => self.sessions.shares_mut().0.restore_moves(record)?,
         }

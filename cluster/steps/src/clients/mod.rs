@@ -17,5 +17,6 @@ pub mod outbox;
 pub mod outgrown;
 pub mod payloads;
 pub mod remote;
+pub mod spilling;
 #[cfg(test)]
 mod tests;

@@ -64,6 +64,7 @@ impl Rig {
         let entry = GroupEntry {
             copies_max: 0,
             comparison: None,
+            spill: None,
             time_ms: self.now_ms,
             batches: vec![batch],
             feature_level: FeatureLevel::KNOWN.number(),

@@ -119,10 +119,10 @@ section! {
         /// Whether messages wait while the remote broker is away. With false they are dropped, and so are those in flight when the
         /// connection breaks. The queue then has the limits of a clean session, and `clean_start` counts as true.
         queue_offline: bool = true;
-        /// The maximum number of messages that wait for the remote broker.
-        queue_max_messages: u32 = 100_000, in 1..=100_000_000;
+        /// The maximum number of messages that wait for the remote broker. The default means no limit.
+        queue_max_messages: u32 = u32::MAX, in 1..=4_294_967_295;
         /// The maximum size of those messages.
-        queue_max_bytes: Size = Size::mib(256), in 1_024..=1_099_511_627_776;
+        queue_max_bytes: Size = Size::mib(1 << 20), in 1_024..=1_099_511_627_776;
         /// What the full queue does: "drop-old" or "drop-new". Dropped messages are counted.
         overflow: Overflow = Overflow::DropOld;
     }

@@ -13,7 +13,7 @@ use flotte_proto::{
 };
 use foldhash::fast::RandomState;
 
-use super::queue::{QueueEntry, Stage};
+use super::queue::{Queue, QueueEntry, Segment, Stage};
 use super::watch::{Notes, Watch};
 use super::{SessionNo, Sessions, Slots, Stored};
 use crate::backup::message::{Records, lists, split};
@@ -48,6 +48,8 @@ struct Tail {
     name: Bytes,
     is_shared: bool,
     copies: CowDeque<QueueEntry>,
+    /// What follows `copies`. One chunk at a time is read.
+    later: VecDeque<Segment>,
     /// This many copies at the front may have been sent.
     sent: usize,
 }
@@ -131,13 +133,14 @@ impl FrozenSessions {
         };
         let begun = session.begun.iter().filter(is_noted);
         let sent_end = match session.is_connected {
-            true => queue.window_end(&session.limits),
+            true => queue.window_end(&session.limits).min(queue.head_end()),
             false => queue.sent_end(),
         };
         let tail = Tail {
             name: head.client.clone(),
             is_shared: false,
             copies: queue.copies().clone(),
+            later: queue.segments().cloned().collect(),
             sent: sent_end.saturating_sub(queue.first()) as usize,
         };
         let head = Head::Session(BackupSession {
@@ -151,11 +154,17 @@ impl FrozenSessions {
 }
 
 impl Captured {
-    pub(super) fn of_share(share: BackupShare, copies: CowDeque<QueueEntry>) -> Self {
+    /// `copies` replace the head of the queue.
+    pub(super) fn of_share(
+        share: BackupShare,
+        copies: CowDeque<QueueEntry>,
+        queue: &Queue,
+    ) -> Self {
         let tail = Tail {
             name: share.share.clone(),
             is_shared: true,
             copies,
+            later: queue.segments().cloned().collect(),
             sent: 0,
         };
         let head = Head::Share(share);
@@ -214,12 +223,32 @@ impl Head {
 
 impl Tail {
     fn size(&self) -> BackupQueueSize {
-        let undone = self.copies.iter().filter(|copy| copy.stage != Stage::Done);
-        let messages = self.copies.iter().flat_map(|copy| &copy.message);
+        let undone = self.resident().filter(|copy| copy.stage != Stage::Done);
+        let bytes = self
+            .resident()
+            .flat_map(|copy| &copy.message)
+            .map(|message| message.held_bytes());
+        let chunks = || self.later.iter().map(|segment| &segment.chunk.summary);
         BackupQueueSize {
-            messages: undone.count() as u64,
-            bytes: messages.map(|message| message.held_bytes()).sum(),
+            messages: undone.count() as u64 + chunks().map(|chunk| chunk.copies).sum::<u64>(),
+            bytes: bytes.chain(chunks().map(|chunk| chunk.bytes)).sum(),
         }
+    }
+
+    fn resident(&self) -> impl Iterator<Item = &QueueEntry> {
+        self.copies
+            .iter()
+            .chain(self.later.iter().flat_map(|segment| segment.run.iter()))
+    }
+
+    /// Reads the next chunk if no copy is left before it.
+    fn load(&mut self) -> io::Result<()> {
+        if self.copies.is_empty()
+            && let Some(Segment { chunk, mut run, .. }) = self.later.pop_front()
+        {
+            self.copies = chunk.read()?.chain(run.split_off(0)).collect();
+        }
+        Ok(())
     }
 
     fn pop(&mut self) -> Option<BackupCopy> {
@@ -251,7 +280,7 @@ struct Merge {
 impl Merge {
     fn new(tails: Vec<Tail>) -> Self {
         let mut shared: HashMap<_, (usize, Vec<_>), _> = HashMap::default();
-        let copies = tails.iter().flat_map(|tail| tail.copies.iter());
+        let copies = tails.iter().flat_map(|tail| tail.resident());
         for message in copies.flat_map(|copy| &copy.message) {
             shared.entry(address(message)).or_default().0 += 1;
         }
@@ -281,6 +310,9 @@ impl Iterator for Merge {
 
     fn next(&mut self) -> Option<Records> {
         while let Some(at) = self.unseen.pop_front() {
+            if let Err(error) = self.tails[at].load() {
+                return Some(Box::new(iter::once(Err(error))));
+            }
             let Some(front) = self.tails[at].copies.front() else {
                 continue;
             };

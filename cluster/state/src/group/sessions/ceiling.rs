@@ -11,25 +11,27 @@ use flotte_cluster_sinks::LaneId;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::Queue;
-use super::{Session, SessionNo, Sessions, Sums};
+use super::{ChunkSum, Session, SessionNo, Sessions, Sums};
 use crate::group::{QueueOwner, QueueRules};
 
 /// How long a stop lasts. Its node repeats it, so the stop of a dead node ends by itself.
 const STOP_MS: u64 = 5_000;
 /// The most copies that one command drops, because a replica does nothing else meanwhile.
 const TRIMMED_MAX: usize = 200_000;
-/// The size of a copy in a snapshot.
-const COPY_DISK_BYTES: u64 = 8;
 
 /// What the queues of some groups hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BacklogSum {
+    /// Those in memory.
     pub copies: u64,
     pub memory_bytes: u64,
     /// The memory if all payloads were in files.
     pub least_memory_bytes: u64,
-    /// The size in a snapshot.
+    /// The size in a snapshot, plus what the chunks count.
     pub disk_bytes: u64,
+    pub chunks: ChunkSum,
+    /// It rises by what each new copy would add to `disk_bytes` in a long queue. An installed snapshot resets it.
+    pub inflow_bytes: u64,
     /// A backup is being restored.
     pub is_restoring: bool,
 }
@@ -37,6 +39,20 @@ pub struct BacklogSum {
 impl BacklogSum {
     /// The memory of a copy: its slot, and its share of the free slots of a queue.
     pub const COPY_MEMORY_BYTES: u64 = 48;
+    /// The size of a copy in a snapshot.
+    pub const COPY_DISK_BYTES: u64 = 8;
+
+    /// What chunks of this size count against the disk limit. They are not copied into each snapshot, so they need less spare space.
+    pub fn counted(chunk_bytes: u64) -> u64 {
+        chunk_bytes / 2
+    }
+
+    /// The size in a snapshot. A summary takes less there than in memory.
+    pub fn snapshot_bytes(self) -> u64 {
+        self.disk_bytes
+            .saturating_sub(Self::counted(self.chunks.file_bytes))
+            + self.chunks.memory_bytes / 5
+    }
 
     /// How much larger this is than `before`.
     pub fn beyond(self, before: Self) -> Self {
@@ -47,6 +63,8 @@ impl BacklogSum {
                 .least_memory_bytes
                 .saturating_sub(before.least_memory_bytes),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
+            chunks: self.chunks.zip(before.chunks, u64::saturating_sub),
+            inflow_bytes: self.inflow_bytes.saturating_sub(before.inflow_bytes),
             ..self
         }
     }
@@ -59,6 +77,8 @@ impl Sum for BacklogSum {
             memory_bytes: sum.memory_bytes + one.memory_bytes,
             least_memory_bytes: sum.least_memory_bytes + one.least_memory_bytes,
             disk_bytes: sum.disk_bytes + one.disk_bytes,
+            chunks: sum.chunks.zip(one.chunks, u64::saturating_add),
+            inflow_bytes: sum.inflow_bytes + one.inflow_bytes,
             is_restoring: sum.is_restoring || one.is_restoring,
         })
     }
@@ -136,28 +156,35 @@ impl Ceiling {
         queue: &Queue,
         is_connected: impl FnOnce() -> bool,
     ) -> QueueLimits {
-        if self.offline.stop(queue) && (self.connected.stop(queue) || !is_connected()) {
-            limits.messages = limits.messages.min(queue.len().max(1));
+        let overflow = limits.overflow();
+        if self.offline.stop(queue, overflow)
+            && (self.connected.stop(queue, overflow) || !is_connected())
+        {
+            limits.messages = limits.messages.min(queue.counted().copies.max(1) as u32);
         }
         limits
     }
 }
 
 impl Bounds {
-    fn stop(self, queue: &Queue) -> bool {
+    fn stop(self, queue: &Queue, overflow: Overflow) -> bool {
         let reaches = |max: Option<u64>, size: u64| max.is_some_and(|max| size >= max);
+        let resident_bytes = queue.size(Measure::Resident);
+        // With chunks, the oldest copy is on disk, so replacing it would save no memory. Such a queue is only cut.
+        let saves_memory =
+            || !queue.has_chunks() || resident_bytes > 0 && overflow != Overflow::DropOld;
         reaches(self.whole_bytes, queue.size(Measure::Whole))
-            || reaches(self.resident_bytes, queue.size(Measure::Resident))
-            || reaches(self.copies, queue.len().into())
+            || reaches(self.resident_bytes, resident_bytes) && saves_memory()
+            || reaches(self.copies, queue.len().into()) && !queue.has_chunks()
     }
 }
 
 /// The work of one command that shrinks queues.
 pub(super) struct Cut {
     /// The size to which the current queue shrinks.
-    bytes: u64,
-    measure: Measure,
-    copies_left: usize,
+    pub bytes: u64,
+    pub measure: Measure,
+    pub copies_left: usize,
     pub now_ms: u64,
 }
 
@@ -179,14 +206,25 @@ enum Yielding {
 
 impl Sessions {
     pub(in crate::group) fn backlog(&self, is_restoring: bool) -> BacklogSum {
-        let (copies, stored) = (self.counts.queued(), self.counts.stored);
+        let (copies, stored) = (self.resident_copies(), self.counts.stored);
+        let fixed = copies * BacklogSum::COPY_MEMORY_BYTES + stored.chunks.memory_bytes;
         BacklogSum {
             copies,
-            memory_bytes: stored.memory + copies * BacklogSum::COPY_MEMORY_BYTES,
-            least_memory_bytes: stored.least_memory + copies * BacklogSum::COPY_MEMORY_BYTES,
-            disk_bytes: stored.disk + copies * COPY_DISK_BYTES,
+            memory_bytes: stored.memory + fixed,
+            least_memory_bytes: stored.least_memory + fixed,
+            disk_bytes: stored.disk
+                + copies * BacklogSum::COPY_DISK_BYTES
+                + BacklogSum::counted(stored.chunks.file_bytes),
+            chunks: stored.chunks,
+            inflow_bytes: self.counts.inflow_bytes,
             is_restoring,
         }
+    }
+
+    fn resident_copies(&self) -> u64 {
+        self.counts
+            .queued()
+            .saturating_sub(self.counts.stored.chunks.copies)
     }
 
     /// Takes time in proportion to the number of queues that hold messages.
@@ -217,7 +255,7 @@ impl Sessions {
                     stops.filter(|stop| now_ms < stop.until_ms && stop.measure() == measure);
                 stops.map(bytes).min()
             };
-            let is_over = copies_max > 0 && self.counts.queued() >= copies_max;
+            let is_over = copies_max > 0 && self.resident_copies() >= copies_max;
             Bounds {
                 whole_bytes: lowest(Measure::Whole),
                 resident_bytes: lowest(Measure::Resident),
@@ -272,6 +310,7 @@ impl Sessions {
                         self.sums.subtract(Sums::of(session));
                         let end = session.protected_end();
                         session.queue.trim(&mut cut, end, &mut self.counts);
+                        self.paging.note(slot, session);
                         self.sums.add(Sums::of(session));
                     }
                 }
@@ -338,13 +377,20 @@ impl Sessions {
     pub(super) fn check_backlog(&self) {
         let sessions = self.all.iter().map(|session| &session.queue);
         let queues = sessions.chain(self.shares.candidates().map(|(_, one)| one.queue));
-        let copies = queues.flat_map(|queue| queue.copies().iter());
+        let queues = Vec::from_iter(queues);
+        let copies = queues.iter().flat_map(|queue| queue.resident());
         let mut seen = std::collections::BTreeSet::new();
         let mut stored = super::message::StoredBytes::default();
         for message in copies.filter_map(|copy| copy.message.as_ref()) {
             if seen.insert(std::sync::Arc::as_ptr(message)) {
                 stored.add(message);
             }
+        }
+        for queue in &queues {
+            stored.chunks.queues += u64::from(queue.has_chunks());
+            queue
+                .segments()
+                .for_each(|segment| stored.chunks.add(&segment.chunk));
         }
         assert_eq!(stored, self.counts.stored);
     }
@@ -356,7 +402,7 @@ impl Session {
         self.is_connected || LaneId::fits(&self.client)
     }
 
-    fn protected_end(&self) -> u64 {
+    pub(super) fn protected_end(&self) -> u64 {
         self.queue.protected_end(&self.limits, self.is_connected)
     }
 

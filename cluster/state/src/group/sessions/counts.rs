@@ -109,6 +109,8 @@ pub struct Counts {
     dropped: [u64; Dropped::ALL.len()],
     /// The space of the messages that are queued now. A snapshot omits it: its queues add up to it.
     pub(super) stored: StoredBytes,
+    /// What all copies since the last snapshot was loaded would count against the disk limit, if nobody read them. For operators.
+    pub(super) inflow_bytes: u64,
 }
 
 impl Counts {

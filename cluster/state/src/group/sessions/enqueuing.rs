@@ -216,6 +216,7 @@ impl Sessions {
             &mut self.counts,
         );
         self.sums.add(Sums::of(session));
+        self.paging.note(number, session);
         if !is_in {
             result.is_refused |= session.limits.overflow() == Overflow::Refuse;
         } else if session.is_connected {

@@ -12,7 +12,7 @@ const COPIES_MAX: u64 = 100_000;
 const ID_BYTES_MAX: usize = 64 << 10;
 
 impl Sessions {
-    /// Runs one step of the scan for clients that may have expired messages. Also returns the next `from`, or `None` at the end.
+    /// Runs one step of the scan for clients that may have expired messages, or whose paging is due. Also returns the next `from`, or `None` at the end.
     pub fn with_expired(&self, from: usize, now_ms: u64) -> (Vec<Bytes>, Option<usize>) {
         let (mut clients, mut copies, mut id_bytes) = (Vec::new(), 0, 0);
         for at in from..self.all.end() {
@@ -20,8 +20,8 @@ impl Sessions {
                 return (clients, Some(at));
             }
             if let Some(session) = self.all.get(at as u32)
-                && !session.is_connected
-                && session.queue.may_hold_expired(now_ms)
+                && (!session.is_connected && session.queue.may_hold_expired(now_ms)
+                    || session.needs_round(self.paging.rule, now_ms))
             {
                 copies += u64::from(session.queue.len());
                 id_bytes += session.client.len();
@@ -31,7 +31,7 @@ impl Sessions {
         (clients, None)
     }
 
-    /// Removes expired messages that were never sent. Does nothing if the client has reconnected.
+    /// Removes expired messages that were never sent. If the client has reconnected, only the paging follows.
     pub fn drop_expired(&mut self, number: SessionNo, now_ms: u64) {
         if let Some(session) = self.all.get_mut(number.0)
             && !session.is_connected
@@ -42,6 +42,9 @@ impl Sessions {
                 .queue
                 .drop_expired(now_ms, sent_end, &mut self.counts);
             self.sums.add(Sums::of(session));
+        }
+        if let Some(session) = self.all.get(number.0) {
+            self.paging.note(number.0, session);
         }
     }
 }

@@ -105,11 +105,13 @@ impl Sessions {
             let is_known = match copy.shared {
                 true => self.shares.change_queue(&copy.queue, append),
                 false => {
-                    let slot = session_of(&copy.queue).and_then(|n| self.all.get_mut(n.0));
-                    slot.is_some_and(|session| {
+                    let slot =
+                        session_of(&copy.queue).and_then(|n| Some((n, self.all.get_mut(n.0)?)));
+                    slot.is_some_and(|(number, session)| {
                         self.sums.subtract(Sums::of(session));
                         append(&mut session.queue);
                         self.sums.add(Sums::of(session));
+                        self.paging.note(number.0, session);
                         true
                     })
                 }
@@ -161,7 +163,7 @@ fn append(
         stage: Stage::Waiting,
         is_assigned: false,
     };
-    let last = queue.copies().back();
+    let last = queue.last();
     match (message, last.map(|last| &last.message)) {
         // A queue holds a message once.
         (Some(new), Some(Some(last))) if Arc::ptr_eq(new, last) => return,

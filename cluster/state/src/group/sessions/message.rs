@@ -14,6 +14,7 @@ use flotte_proto::{BackupMessage, Publication, TraceContext};
 use parking_lot::Mutex;
 use prost::Message as _;
 
+use super::ChunkSum;
 use super::flags::Flags;
 use super::payload_files::{Counted, FiledPayload, PAYLOAD_BYTES_MIN, PayloadFiles};
 use crate::assemblies::PART_BYTES;
@@ -24,6 +25,8 @@ const COPY_BYTES: usize = 128;
 const MEMORY_BYTES: usize = 176;
 /// The size of a message in a snapshot beyond its data.
 const RECORD_BYTES: u64 = 32;
+/// No valid message has these properties.
+const LOST: &[u8] = &[0xFF];
 
 /// An application message as a group stores it. Its content never changes.
 #[derive(Debug)]
@@ -69,6 +72,8 @@ pub struct StoredBytes {
     /// The memory if all payloads were in files.
     pub least_memory: u64,
     pub disk: u64,
+    /// The other fields leave the chunks out.
+    pub chunks: ChunkSum,
 }
 
 impl StoredBytes {
@@ -288,6 +293,21 @@ impl Stored {
         self.since_ms
     }
 
+    /// What stands for a message whose chunk is lost. It cannot be decoded, so it is never sent.
+    pub(super) fn lost() -> Publication {
+        Publication {
+            topic: "$lost".into(),
+            qos: 1,
+            properties: LOST.into(),
+            slot: 1,
+            ..Publication::default()
+        }
+    }
+
+    pub fn is_lost(&self) -> bool {
+        self.data[self.topic_bytes as usize..self.trace_at()] == *LOST
+    }
+
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }
@@ -312,6 +332,11 @@ impl Stored {
     /// The bytes that this message counts in each queue that holds it.
     pub fn held_bytes(&self) -> u64 {
         self.size.bytes()
+    }
+
+    /// Between two commands, it is the same on all replicas.
+    pub(super) fn holders(&self) -> u64 {
+        self.holders.load(Ordering::Relaxed).into()
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -346,7 +371,7 @@ impl Stored {
         (MEMORY_BYTES + head_bytes + payload) as u64
     }
 
-    fn disk_bytes(&self) -> u64 {
+    pub(super) fn disk_bytes(&self) -> u64 {
         self.held_bytes() - COPY_BYTES as u64 + RECORD_BYTES
     }
 

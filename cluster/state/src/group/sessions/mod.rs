@@ -12,6 +12,7 @@ mod filters;
 mod flags;
 mod loading;
 mod message;
+mod paging;
 mod payload_files;
 mod queue;
 mod records;
@@ -39,6 +40,8 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::{QueueLimits, QueueSummary, SettledRun, StopRecord, Subscription};
 pub use message::Stored;
+use paging::Paging;
+pub use paging::{ChunkSum, Round};
 pub use payload_files::{PayloadDir, PayloadFiles};
 use queue::Queue;
 pub use queue::{PageSize, QueuedCopy};
@@ -76,6 +79,7 @@ pub struct Sessions {
     pub(super) level: FeatureLevel,
     /// Files for the payloads of long queues. Their contents may differ between replicas.
     files: PayloadFiles,
+    pub(super) paging: Paging,
     /// The backups that watch this replica. They are not part of the replicated state.
     watches: Watches,
 }
@@ -139,6 +143,7 @@ impl Sessions {
             return Vec::new();
         };
         self.free.push(number.0);
+        self.paging.forget(number.0);
         self.sums.subtract(Sums::of(&session));
         self.subscriptions -= session.subscriptions.len();
         session.queue.end_all(&mut self.counts);
@@ -167,6 +172,7 @@ impl Sessions {
             session.queue.disconnect(None, &session.limits);
         }
         (session.limits, session.is_connected) = (limits, true);
+        self.paging.note(number.0, session);
         self.sums.add(Sums::of(session));
         let renewed = outdated.into_iter().filter_map(|mut one| {
             // Do not restart the replay.
@@ -256,6 +262,7 @@ impl Sessions {
                 .settle(run.first, run.count, run.fate(), &mut self.counts);
         }
         self.sums.add(Sums::of(session));
+        self.paging.note(number.0, session);
         (had_more && session.is_connected).then(|| Arc::clone(&session.client))
     }
 
@@ -321,17 +328,8 @@ impl Sessions {
     /// Returns all queued copies of a session, including those beyond the window.
     #[cfg(any(test, feature = "testing"))]
     pub fn copies(&self, number: SessionNo) -> Vec<QueuedCopy> {
-        self.get(number).map_or(Vec::new(), |session| {
-            let limits = QueueLimits {
-                window: u32::MAX,
-                skips_settled: false,
-                unreceived_max: 0,
-                ..session.limits
-            };
-            session
-                .queue
-                .page(0, &limits, PageSize::new(usize::MAX, u64::MAX))
-        })
+        self.get(number)
+            .map_or(Vec::new(), |session| session.queue.all_copies())
     }
 
     pub fn subscriptions(&self, number: SessionNo) -> Vec<Subscription> {
@@ -418,7 +416,7 @@ impl Sessions {
 
     /// Approximate size of all sessions in a snapshot.
     pub fn bytes(&self) -> u64 {
-        self.backlog(false).disk_bytes + 64 * (self.len() + self.subscriptions) as u64
+        self.backlog(false).snapshot_bytes() + 64 * (self.len() + self.subscriptions) as u64
     }
 
     /// From now on, payloads of long queues go into files in `dir`.

@@ -5,19 +5,22 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotte_cluster_chunks::ChunkId;
 use flotte_proto::copy_record::Stage as WireStage;
 use flotte_proto::{
-    CopiesRecord, CopyRecord, CountsRecord, QueueRecord, SessionRecord, StoredMessage, group_record,
+    ChunkRecord, CopiesRecord, CopyRecord, CountsRecord, QueueRecord, SessionRecord, StoredMessage,
+    group_record,
 };
 use foldhash::fast::RandomState;
 
 use super::counts::{Counts, Sums};
 use super::filters::Subscriber;
-use super::queue::{Ids, Queue, QueueEntry, Stage};
+use super::queue::{Chunk, Ids, Queue, QueueEntry, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
 use crate::assemblies::{PART_BYTES, cut};
+use crate::cow_deque::CowDeque;
 use crate::digest::Digest;
 use crate::group::records::whole;
 
@@ -50,6 +53,23 @@ impl Written {
             files: payloads.map(PayloadFiles::new).unwrap_or_default(),
             ..Self::default()
         }
+    }
+
+    fn write_run(&mut self, run: &CowDeque<QueueEntry>, put: Put<'_>) -> io::Result<()> {
+        let mut copies = Vec::new();
+        for copy in run.iter() {
+            let message = copy.message.as_ref();
+            let number = message.map_or(Ok(0), |message| self.number_of(message, put))?;
+            copies.push(copy_record(copy, number));
+            if copies.len() == COPIES {
+                let copies = std::mem::take(&mut copies);
+                put(group_record::Record::Copies(CopiesRecord { copies }))?;
+            }
+        }
+        if !copies.is_empty() {
+            put(group_record::Record::Copies(CopiesRecord { copies }))?;
+        }
+        Ok(())
     }
 
     /// Returns the number of a message in the snapshot. Writes the message if it is not there yet.
@@ -93,20 +113,16 @@ impl FrozenSession {
     /// into memory, so they go one by one. Fails on a disk error.
     pub fn write(&self, written: &mut Written, put: Put<'_>) -> io::Result<()> {
         put(self.head.clone())?;
-        let mut copies = Vec::new();
-        for copy in self.queue.copies().iter() {
-            let message = copy.message.as_ref();
-            let number = message.map_or(Ok(0), |message| written.number_of(message, put))?;
-            copies.push(copy_record(copy, number));
-            if copies.len() == COPIES {
-                let copies = std::mem::take(&mut copies);
-                put(group_record::Record::Copies(CopiesRecord { copies }))?;
-            }
-        }
-        if !copies.is_empty() {
-            put(group_record::Record::Copies(CopiesRecord { copies }))?;
+        written.write_run(self.queue.copies(), put)?;
+        for segment in self.queue.segments() {
+            put(group_record::Record::Chunk(segment.record()))?;
+            written.write_run(&segment.run, put)?;
         }
         Ok(())
+    }
+
+    pub fn chunks(&self) -> impl Iterator<Item = ChunkId> {
+        self.queue.segments().map(|segment| segment.chunk.file.id())
     }
 
     /// Adds the session to a digest as one item. Payloads may be in files, so only their sizes count.
@@ -118,7 +134,10 @@ impl FrozenSession {
             _ => {}
         }
         let mut hash = digest.chain(0, &whole(self.head));
-        for copy in self.queue.copies().iter() {
+        for segment in self.queue.segments() {
+            hash = digest.chain(hash, &segment.chunk.summary);
+        }
+        for copy in self.queue.resident() {
             let mut payload_bytes = 0;
             if let Some(message) = &copy.message {
                 let (head, bytes) = message.backup_head();
@@ -166,6 +185,13 @@ pub(in crate::group) fn take_large(payload: &mut Bytes) -> Bytes {
 }
 
 impl Slots {
+    pub(in crate::group) fn chunk_ids(&self) -> impl Iterator<Item = ChunkId> {
+        let segments = self
+            .busy()
+            .flat_map(|(_, session)| session.queue.segments());
+        segments.map(|segment| segment.chunk.file.id())
+    }
+
     /// Takes a session out of a point-in-time copy.
     pub(in crate::group) fn take_frozen(&mut self, number: SessionNo) -> Option<FrozenSession> {
         let session = self.take(number.0)?;
@@ -178,6 +204,7 @@ impl Slots {
             sent_end: queue.sent_end(),
             expires_from_ms: queue.expires_from_ms(),
             overflowed: queue.overflowed(),
+            behind_kept: queue.behind_kept,
             begun: session.begun.iter().map(|id| u32::from(*id)).collect(),
             since: session.since,
             refusals: session.refusals.clone(),
@@ -253,7 +280,7 @@ impl Sessions {
             subscriptions: Subscriptions::default(),
             replays: Replays::default(),
             queue: Queue::restored(record.first, record.sent_end, record.expires_from_ms)
-                .with_overflowed(record.overflowed),
+                .with_counts(record.overflowed, record.behind_kept),
             limits,
             is_connected,
             begun: begun.collect(),
@@ -296,48 +323,73 @@ impl Sessions {
         record: CopiesRecord,
         read: &Reading,
     ) -> Result<(), String> {
-        let queue = match &read.share {
-            Some(share) => self.shares.queue_mut(share),
-            None => {
-                let number = read.session.ok_or("copies before their session")?;
-                let session = self.all.get_mut(number.0);
-                session.map(|session| {
-                    self.sums.subtract(Sums::of(session));
-                    &mut session.queue
-                })
-            }
-        };
-        let queue = queue.ok_or("copies without a session")?;
-        for copy in record.copies {
-            let message = match copy.message {
-                0 => None,
-                number => Some(
-                    read.messages
-                        .get(&number)
-                        .ok_or("a copy before its message")?,
-                ),
-            };
-            queue.append(
-                QueueEntry {
-                    message: message.cloned(),
-                    ids: Ids::new(&copy.subscription_ids),
-                    qos: copy.qos.min(2) as u8,
-                    retain: copy.retain,
-                    stage: match copy.stage() {
-                        WireStage::Waiting => Stage::Waiting,
-                        WireStage::Received => Stage::Received,
-                        WireStage::Done => Stage::Done,
+        self.extend_queue(read, |queue, counts| {
+            for copy in record.copies {
+                let message = match copy.message {
+                    0 => None,
+                    number => Some(
+                        read.messages
+                            .get(&number)
+                            .ok_or("a copy before its message")?,
+                    ),
+                };
+                queue.append(
+                    QueueEntry {
+                        message: message.cloned(),
+                        ids: Ids::new(&copy.subscription_ids),
+                        qos: copy.qos.min(2) as u8,
+                        retain: copy.retain,
+                        stage: match copy.stage() {
+                            WireStage::Waiting => Stage::Waiting,
+                            WireStage::Received => Stage::Received,
+                            WireStage::Done => Stage::Done,
+                        },
+                        is_assigned: copy.assigned,
                     },
-                    is_assigned: copy.assigned,
-                },
-                &mut self.counts,
-            );
-        }
-        if read.share.is_none()
-            && let Some(session) = read.session.and_then(|number| self.get(number))
+                    counts,
+                );
+            }
+            Ok(())
+        })
+    }
+
+    pub(in crate::group) fn restore_chunk(
+        &mut self,
+        record: ChunkRecord,
+        read: &Reading,
+    ) -> Result<(), String> {
+        let (id, summary) = ChunkId::decode(&record.id)
+            .next()
+            .zip(record.summary)
+            .ok_or("an incomplete chunk record")?;
+        let chunk = Chunk {
+            file: self.paging.store.file(id),
+            summary,
+        };
+        self.extend_queue(read, |queue, counts| {
+            queue.restore_chunk(chunk, record.begun_bands, counts);
+            Ok(())
+        })
+    }
+
+    /// Changes the queue whose records are being read.
+    fn extend_queue(
+        &mut self,
+        read: &Reading,
+        extend: impl FnOnce(&mut Queue, &mut Counts) -> Result<(), String>,
+    ) -> Result<(), String> {
+        if let Some(queue) = read
+            .share
+            .as_ref()
+            .and_then(|share| self.shares.queue_mut(share))
         {
-            self.sums.add(Sums::of(session));
+            return extend(queue, &mut self.counts);
         }
+        let session = read.session.and_then(|number| self.all.get_mut(number.0));
+        let session = session.ok_or("copies before their session")?;
+        self.sums.subtract(Sums::of(session));
+        extend(&mut session.queue, &mut self.counts)?;
+        self.sums.add(Sums::of(session));
         Ok(())
     }
 }

@@ -130,7 +130,7 @@ impl Sessions {
             }
         }
         let (mut end, mut bytes) = (queue.first(), 0);
-        while end < queue.end()
+        while end < queue.head_end()
             && end - queue.first() < command.claim_messages
             && bytes < command.claim_bytes
         {
@@ -147,6 +147,7 @@ impl Sessions {
             );
         }
         self.sums.add(Sums::of(session));
+        self.paging.note(number.0, session);
         delivered
     }
 }

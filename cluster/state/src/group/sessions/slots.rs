@@ -94,6 +94,6 @@ impl Slots {
 
 impl Session {
     fn is_busy(&self) -> bool {
-        !self.queue.copies().is_empty() || !self.begun.is_empty()
+        self.queue.len() > 0 || !self.begun.is_empty()
     }
 }

@@ -16,6 +16,7 @@ mod devices;
 mod loading;
 mod opening;
 mod orphans;
+mod paging;
 mod presence;
 mod sessions;
 mod shares;
@@ -135,8 +136,8 @@ impl GroupState {
         state
     }
 
-    /// Applies one entry. Returns the encoded [`EntryReply`].
-    pub fn apply(
+    /// Applies the commands of one entry. Returns the encoded [`EntryReply`]. The paging of long queues must follow.
+    pub(super) fn apply_commands(
         &mut self,
         group: GroupId,
         index: u64,
@@ -150,6 +151,12 @@ impl GroupState {
         self.index = index;
         self.time_ms = self.time_ms.max(entry.time_ms);
         (self.sessions.copies_max, self.sessions.level) = (entry.copies_max, level);
+        self.sessions.set_spill_rule(
+            entry
+                .spill
+                .filter(|_| level >= FeatureLevel::CHUNKS)
+                .unwrap_or_default(),
+        );
         self.retained.expire(self.time_ms, devices::EXPIRED_MAX);
         let mut reply = EntryReply::default();
         for batch in entry.batches {

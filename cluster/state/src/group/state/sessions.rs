@@ -280,6 +280,7 @@ impl GroupState {
     }
 
     pub(super) fn drop_expired(&mut self, queues: &DropExpired, effects: &mut Effects) {
+        self.sessions.paging.handle_sweep();
         for id in &queues.clients {
             if let Some(number) = self.clients.get(id).and_then(|client| client.session) {
                 self.sessions.drop_expired(number, self.time_ms);

@@ -17,7 +17,7 @@ use crate::group::sessions::{Unwanted, Updates};
 const ENDED: u32 = 1 << 30;
 
 impl Effects {
-    fn add(&mut self, updates: Updates) {
+    pub(super) fn add(&mut self, updates: Updates) {
         self.updates.extend(updates.members);
         self.moves |= updates.moves;
         self.ended_backlogs.extend(updates.ended_backlog);

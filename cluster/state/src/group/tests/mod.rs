@@ -40,6 +40,7 @@ struct Rig {
     index: u64,
     now_ms: u64,
     copies_max: u64,
+    spill: Option<flotte_proto::SpillRule>,
     sequences: std::collections::HashMap<NodeRef, u64>,
 }
 
@@ -61,6 +62,7 @@ impl Rig {
         let entry = GroupEntry {
             copies_max: self.copies_max,
             comparison: None,
+            spill: self.spill,
             time_ms: self.now_ms,
             batches: vec![batch],
             feature_level: FeatureLevel::KNOWN.number(),
@@ -79,12 +81,16 @@ impl Rig {
         )
     }
 
-    fn check_snapshot(&self) {
-        let mut restoring = Restoring::default();
+    fn restored(&self) -> GroupState {
+        let mut restoring = Restoring::default().with_chunks(self.state.chunk_store());
         for record in self.state.records().unwrap() {
             restoring.restore(record).unwrap();
         }
-        let restored = restoring.done().unwrap();
+        restoring.done().unwrap()
+    }
+
+    fn check_snapshot(&self) {
+        let restored = self.restored();
         restored.check_invariants();
         assert_eq!(restored.records().unwrap(), self.state.records().unwrap());
     }

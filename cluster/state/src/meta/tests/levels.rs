@@ -162,6 +162,7 @@ fn unknown(from: NodeRef, sequence: u64, feature_level: u32) -> Vec<u8> {
     let entry = GroupEntry {
         copies_max: 0,
         comparison: None,
+        spill: None,
         time_ms: 1,
         batches: vec![batch],
         feature_level,

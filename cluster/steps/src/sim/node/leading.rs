@@ -9,7 +9,7 @@ use flotte_cluster_base::replica::ProposeError;
 use flotte_cluster_state::leader::{Draft, Screening, not_leader, responses};
 use flotte_cluster_state::state_time::LeaderClock;
 use flotte_proto::envelope::Body;
-use flotte_proto::{Batch, ProposeRequest};
+use flotte_proto::{Batch, ProposeRequest, SpillRule};
 
 use super::process::{Asker, Process, Then, ms};
 use crate::sim::world::ctx::{Ctx, id_of};
@@ -82,6 +82,15 @@ impl Process {
                 continue;
             };
             ctx.note(|| format!("node {idx}, group {group}, term {term}: an entry at {time_ms}"));
+            // Tiny chunks, and now and then a leader that makes none.
+            let rule = SpillRule {
+                chunk_copies: 2,
+                begin_copies: 2,
+                disk_percent: 10_000,
+                passed_max: 64,
+                free_mib: 0,
+            };
+            draft.spill((term % 4 != 3).then_some(rule), level);
             // The entry of a node that only believes that it leads is never applied.
             let index = ctx.append(group, idx, term, draft.seal(time_ms, level));
             let key = (index.unwrap_or(0), term);

@@ -44,7 +44,7 @@ impl Process {
             polls: Polls::default(),
         };
         if let Some((index, data)) = ctx.machines[self.idx].disk.snapshots.get(&group) {
-            replica.restore(*index, data);
+            replica.restore(ctx, group, *index, data);
             replica
                 .time
                 .moved_at(replica.time_ms(), ctx.instant(self.idx));
@@ -157,7 +157,7 @@ impl Process {
         if index <= replica.applied {
             return;
         }
-        replica.restore(index, &data);
+        replica.restore(ctx, group, index, &data);
         replica.time.moved_at(replica.time_ms(), at);
         ctx.oracle
             .check_digest(group, index, self.idx, || replica.digest());
@@ -208,7 +208,7 @@ impl Replica {
         out.into()
     }
 
-    fn restore(&mut self, index: u64, data: &Bytes) {
+    fn restore(&mut self, ctx: &Ctx, id: GroupId, index: u64, data: &Bytes) {
         let mut data = data.as_ref();
         match &mut self.state {
             State::Meta(meta) => {
@@ -216,7 +216,9 @@ impl Replica {
                 read_records(&mut data, |record| meta.restore(record))
             }
             State::Group(group) => {
-                let mut restoring = Restoring::default();
+                // The state of the oracle has made every chunk.
+                let mut restoring =
+                    Restoring::default().with_chunks(ctx.oracle.groups[&id].chunk_store());
                 let read = read_records(&mut data, |record| restoring.restore(record));
                 **group = restoring.done().expect("the snapshot is complete");
                 read

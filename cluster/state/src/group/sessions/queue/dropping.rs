@@ -1,10 +1,10 @@
 //! Which copies a queue takes and drops, by its limits and by their expiry.
 
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::{Overflow, QueueLimits};
+use flotte_proto::{Measure, Overflow, QueueLimits};
 
-use super::{Queue, QueueEntry};
-use crate::group::sessions::ceiling::Cut;
+use super::{HEAD_COPIES, HOLDERS_MAX, Queue, QueueEntry, Size, TAIL_BYTES};
+use crate::group::sessions::ceiling::{BacklogSum, Cut};
 use crate::group::sessions::counts::{Counts, Dropped};
 
 /// Minimum state time between two scans for expired copies.
@@ -38,14 +38,26 @@ impl Queue {
             self.count_overflow(counts);
             return false;
         }
-        if self.copies.is_empty() {
+        if self.undone == 0 {
             self.expires_from_ms = u64::MAX;
         }
-        if message.expires_at_ms() != 0 {
-            self.expires_from_ms = self.expires_from_ms.min(message.expires_at_ms());
-        }
+        self.note_expiry(message.expires_at_ms());
+        self.behind_kept = self
+            .behind_kept
+            .saturating_add(u32::from(self.behind_kept > 0));
+        counts.inflow_bytes += if message.holders() < HOLDERS_MAX {
+            BacklogSum::counted(message.disk_bytes())
+        } else {
+            BacklogSum::COPY_DISK_BYTES
+        };
         self.append(copy, counts);
         true
+    }
+
+    pub(super) fn note_expiry(&mut self, expires_at_ms: u64) {
+        if expires_at_ms != 0 {
+            self.expires_from_ms = self.expires_from_ms.min(expires_at_ms);
+        }
     }
 
     /// An empty queue accepts any message. A message above the byte limit also fits if the others use at most half of the limit.
@@ -62,6 +74,14 @@ impl Queue {
         }
         self.drop_expired(now_ms, protected_end, counts);
         if limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
+            if let Some(cold) = &mut self.cold {
+                // The oldest copies may be in a chunk, and no command waits for the disk.
+                cold.limit.get_or_insert(Size {
+                    copies: limits.messages.into(),
+                    bytes: limits.bytes,
+                });
+                return true;
+            }
             self.drop_oldest(protected_end, counts, |queue| {
                 queue.is_full_for(bytes, limits)
             });
@@ -96,16 +116,19 @@ impl Queue {
             true => limits.bytes.div_ceil(2),
             false => bytes,
         };
-        self.undone >= limits.messages || self.bytes + counted > limits.bytes
+        (self.counted() + Size::one(counted)).exceeds(Size {
+            copies: limits.messages.into(),
+            bytes: limits.bytes,
+        })
     }
 
     /// Tells whether "drop-old" finds a copy at or after `protected_end`.
     pub fn can_drop_from(&self, protected_end: u64) -> bool {
         let at = self.place_of(protected_end);
-        self.copies.iter_from(at).any(|copy| !copy.is_assigned)
+        self.has_chunks() || self.copies.iter_from(at).any(|copy| !copy.is_assigned)
     }
 
-    /// Drops the oldest unsent copies while `is_wanted` says so, except those from a shared queue. That renumbers the later copies.
+    /// Drops the oldest unsent copies of the head while `is_wanted` says so, except those from a shared queue. That renumbers the later copies.
     fn drop_oldest(
         &mut self,
         protected_end: u64,
@@ -130,7 +153,7 @@ impl Queue {
     }
 
     /// Takes an unsent copy that has left the queue out of the sums.
-    fn forget(&mut self, copy: &QueueEntry, counts: &mut Counts) {
+    pub(super) fn forget(&mut self, copy: &QueueEntry, counts: &mut Counts) {
         self.undone -= 1;
         self.unreceived -= u32::from(copy.is_unreceived());
         self.release(copy.message.as_deref(), counts);
@@ -139,7 +162,78 @@ impl Queue {
     /// Drops the unsent copies that have expired, and then the oldest, as far as `cut` wants.
     pub fn trim(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
         self.drop_expired(cut.now_ms, protected_end, counts);
-        self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
+        if self.has_chunks() && cut.measure == Measure::Resident {
+            let unsent = (self.copies.len() - self.place_of(protected_end)) as u64;
+            let mut excess = 0..unsent.saturating_sub(HEAD_COPIES);
+            self.drop_oldest(protected_end, counts, |queue| {
+                excess.next().is_some() && cut.takes_one(queue)
+            });
+            return self.trim_runs(cut, counts);
+        }
+        let limit = Size {
+            copies: u64::MAX,
+            bytes: cut.bytes,
+        };
+        loop {
+            self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
+            if cut.copies_left == 0 || !self.drop_chunk_beyond(limit, counts) {
+                return;
+            }
+        }
+    }
+
+    /// Drops copies between the chunks. Dropping a chunk would free no memory.
+    fn trim_runs(&mut self, cut: &mut Cut, counts: &mut Counts) {
+        for number in 1..=self.tail_number() {
+            while self
+                .run(number)
+                .front()
+                .is_some_and(|copy| !copy.is_assigned)
+                && self
+                    .cold
+                    .as_ref()
+                    .is_some_and(|cold| cold.resident_bytes > TAIL_BYTES)
+                && cut.takes_one(self)
+                && let Some(copy) = self.run_mut(number).pop_front()
+            {
+                self.displace(number, &copy);
+                self.forget(&copy, counts);
+                self.count_overflow(counts);
+            }
+            self.run_mut(number).shrink(0, 0);
+        }
+    }
+
+    /// The limit that "drop-old" has still to apply, after the commands of an entry.
+    pub fn take_limit(&mut self) -> Option<Size> {
+        self.cold.as_mut()?.limit.take()
+    }
+
+    /// Drops the oldest unsent copies beyond a limit. It stops at a chunk of which a part must stay.
+    pub fn drop_beyond(&mut self, limit: Size, protected_end: u64, counts: &mut Counts) {
+        loop {
+            self.drop_oldest(protected_end, counts, |queue| {
+                queue.counted().exceeds(limit)
+            });
+            if !self.drop_chunk_beyond(limit, counts) {
+                return;
+            }
+        }
+    }
+
+    /// Drops the first chunk unread, if the queue reaches the limit without it.
+    fn drop_chunk_beyond(&mut self, limit: Size, counts: &mut Counts) -> bool {
+        let rest = self
+            .segment(0)
+            .map(|first| self.counted() + first.uncounted() - first.chunk.size());
+        let is_beyond =
+            self.counted().exceeds(limit) && rest.is_some_and(|rest| rest.reaches(limit));
+        if is_beyond {
+            let copies = self.remove_chunk(0, counts);
+            counts.drop(Dropped::QueueFull, copies);
+            self.overflowed = self.overflowed.saturating_add(copies);
+        }
+        is_beyond
     }
 
     /// Tells whether an expiry scan is due even though the queue is not full.
@@ -156,31 +250,49 @@ impl Queue {
             return;
         }
         let at = self.place_of(protected_end);
-        let unsent = self.copies.split_off(at);
         // Copies within the window may turn out to be unsent when the connection ends, so their expiry counts too.
-        let reached = self.copies.iter_from(self.sent_places());
+        let reached = (self.sent_places()..at).map(|place| &self.copies[place]);
         let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
-        let mut next = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
-        for copy in unsent {
-            match &copy.message {
-                Some(message) if message.is_expired(now_ms) => {
-                    counts.expired += 1;
-                    self.forget(&copy, counts);
-                    continue;
+        self.expires_from_ms = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
+        for number in 0..=self.tail_number() {
+            for copy in self
+                .run_mut(number)
+                .split_off(if number == 0 { at } else { 0 })
+            {
+                self.displace(number, &copy);
+                match &copy.message {
+                    Some(message) if message.is_expired(now_ms) => {
+                        counts.expired += 1;
+                        self.forget(&copy, counts);
+                        continue;
+                    }
+                    Some(message) => self.note_expiry(message.expires_at_ms()),
+                    None => {}
                 }
-                Some(message) if message.expires_at_ms() != 0 => {
-                    next = next.min(message.expires_at_ms());
-                }
-                _ => {}
+                self.place(number, copy);
             }
-            self.copies.push_back(copy);
         }
+        self.note_begun_bands(now_ms);
         self.shrink();
-        self.expires_from_ms = next.max(now_ms + EXPIRY_PAUSE_MS);
+        self.expires_from_ms = self.expires_from_ms.max(now_ms + EXPIRY_PAUSE_MS);
+    }
+
+    /// Stops counting the copies in chunks that may have expired.
+    fn note_begun_bands(&mut self, now_ms: u64) {
+        let Some(cold) = &mut self.cold else { return };
+        cold.uncounted = Size::default();
+        for segment in &mut cold.segments {
+            let bands = &segment.chunk.summary.bands;
+            segment.begun_bands = bands.partition_point(|band| band.first_ms <= now_ms);
+            cold.uncounted = cold.uncounted + segment.uncounted();
+            if let Some(next) = bands.get(segment.begun_bands) {
+                self.expires_from_ms = self.expires_from_ms.min(next.first_ms);
+            }
+        }
     }
 
     /// The number of copies before this sequence number.
-    fn place_of(&self, sequence: u64) -> usize {
+    pub(super) fn place_of(&self, sequence: u64) -> usize {
         (sequence.saturating_sub(self.first) as usize).min(self.copies.len())
     }
 }

@@ -4,11 +4,20 @@
 //! A copy that may have been sent is never dropped or renumbered, because the client may be in the middle of acknowledging it.
 //! This covers copies within `window_end` of the first while the client is connected, and copies possibly sent on past connections.
 
+mod chunk;
+mod cold;
 mod dropping;
+mod paging;
+mod size;
 
 use std::sync::Arc;
 
+pub(super) use chunk::Chunk;
+use cold::Cold;
+pub(super) use cold::Segment;
 use flotte_proto::{Fate, Measure, QueueLimits};
+pub(super) use paging::{Demand, HOLDERS_MAX, Step};
+pub(super) use size::Size;
 use smallvec::SmallVec;
 
 use super::counts::{Counts, Dropped};
@@ -23,18 +32,25 @@ const SPAN_MAX: u64 = flotte_mqtt::session::WINDOW_MAX as u64;
 const IDLE_CAPACITY: usize = 4;
 /// Capacity that a queue keeps until it is empty.
 const BUSY_CAPACITY: usize = 256;
+/// A shortage of memory leaves a queue with chunks this much in its head, and behind it. Its ordinary paging needs less. Cutting that
+/// would free nothing: it would drop the chunks, one load after the other.
+const HEAD_COPIES: u64 = 8_192;
+const TAIL_BYTES: u64 = 2 << 20;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Queue {
-    /// The first copy is never `Done`.
+    /// The head: all copies before the first chunk. The first copy is never `Done`.
     copies: CowDeque<QueueEntry>,
+    cold: Option<Box<Cold>>,
+    /// 1 + the number of copies behind the last one that is not worth a chunk. 0 if there is none.
+    pub behind_kept: u32,
     /// The sequence number of the first copy, or of the next copy if the queue is empty.
     first: u64,
     /// Copies below this sequence number may have been sent on previous connections.
     sent_end: u64,
     /// The number of unsettled copies.
     undone: u32,
-    /// The number of QoS 2 copies whose receipt is not recorded.
+    /// The number of QoS 2 copies in memory whose receipt is not recorded.
     unreceived: u32,
     /// Copies that the full queue has dropped. For operators only: a snapshot of an older version lacks it, so replicas may differ.
     overflowed: u64,
@@ -69,10 +85,30 @@ impl Queue {
     }
 
     pub fn size(&self, measure: Measure) -> u64 {
-        match measure {
-            Measure::Whole => self.bytes,
-            Measure::Resident => self.resident_bytes,
+        match (measure, &self.cold) {
+            (Measure::Whole, _) => self.counted().bytes,
+            (Measure::Resident, None) => self.resident_bytes,
+            (Measure::Resident, Some(cold)) => {
+                let excess = self.head_excess();
+                let in_head =
+                    (self.resident_bytes - cold.resident_bytes) / (HEAD_COPIES + excess) * excess;
+                in_head + cold.resident_bytes.saturating_sub(TAIL_BYTES)
+            }
         }
+    }
+
+    /// The number of copies that a shortage of memory may take from the head of a queue with chunks.
+    pub fn head_excess(&self) -> u64 {
+        (u64::from(self.undone) - self.cold_size().copies).saturating_sub(HEAD_COPIES)
+    }
+
+    /// What counts against the limits of the queue.
+    pub fn counted(&self) -> Size {
+        let all = Size {
+            copies: self.undone.into(),
+            bytes: self.bytes,
+        };
+        self.cold.as_ref().map_or(all, |cold| all - cold.uncounted)
     }
 
     pub fn overflowed(&self) -> u64 {
@@ -104,9 +140,15 @@ impl Queue {
 
     /// One past the last sequence.
     pub fn end(&self) -> u64 {
+        self.head_end() + self.cold_size().copies
+    }
+
+    /// One past the last sequence in the head.
+    pub fn head_end(&self) -> u64 {
         self.first + self.copies.len() as u64
     }
 
+    /// The head.
     pub fn copies(&self) -> &CowDeque<QueueEntry> {
         &self.copies
     }
@@ -116,7 +158,7 @@ impl Queue {
         let mut span = u64::from(limits.window);
         if limits.skips_settled {
             // Only copies that were sent get settled, so all settled copies are within the window.
-            let settled = self.copies.len() as u64 - u64::from(self.undone);
+            let settled = self.end() - self.first - u64::from(self.undone);
             span = (span + settled).min(SPAN_MAX);
         }
         self.sent_end.max(self.first + span)
@@ -134,7 +176,7 @@ impl Queue {
     /// One past the last copy that the owner may send now. A QoS 2 copy keeps its place in the client's window until its receipt
     /// is recorded. So the owner could not send past `unreceived_max` of them, and later copies are known to be unsent.
     pub fn sendable_end(&self, limits: &QueueLimits) -> u64 {
-        let end = self.window_end(limits).min(self.end());
+        let end = self.window_end(limits).min(self.head_end());
         if limits.unreceived_max == 0 || self.unreceived <= limits.unreceived_max {
             return end;
         }
@@ -144,23 +186,34 @@ impl Queue {
         held.map_or(end, |(sequence, _)| sequence.max(self.sent_end).min(end))
     }
 
-    /// Returns the copy with this sequence number, if it is still in the queue.
+    /// Returns the copy with this sequence number, if it is in the head.
     pub fn copy(&self, sequence: u64) -> Option<&QueueEntry> {
         let at = sequence.checked_sub(self.first)?;
         self.copies.get(usize::try_from(at).ok()?)
     }
 
     /// Tells whether a copy at or after `from` may be a retained message of `topic` that arrived live. Copies that the client has
-    /// received count as possible matches, because their topic is no longer known.
+    /// received count as possible matches, because their topic is no longer known. So does a chunk with any retained message.
     pub fn may_update(&self, topic: &[u8], from: u64) -> bool {
         let updates =
             |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
-        from.checked_sub(self.first).is_none_or(|at| {
-            let mut copies = self
-                .copies
-                .iter_from(usize::try_from(at).unwrap_or(usize::MAX));
+        let in_run = |run: &CowDeque<QueueEntry>, first: u64| {
+            let mut copies =
+                run.iter_from(usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX));
             copies.any(|copy| copy.message.as_ref().is_none_or(updates))
-        })
+        };
+        let mut end = self.end();
+        for Segment { chunk, run, .. } in self.segments().rev() {
+            if end <= from {
+                return false;
+            }
+            end -= run.len() as u64;
+            if in_run(run, end) || from < end && chunk.summary.has_retained {
+                return true;
+            }
+            end -= chunk.summary.copies;
+        }
+        from < self.first || in_run(&self.copies, self.first)
     }
 
     /// The size of the copy with this sequence number, or 0 if it has no message.
@@ -184,13 +237,15 @@ impl Queue {
 
     /// Records that the copies below `end` may have been sent.
     pub fn note_sent(&mut self, end: u64) {
-        self.sent_end = self.sent_end.max(end.min(self.end()));
+        self.sent_end = self.sent_end.max(end.min(self.head_end()));
     }
 
     /// The state time at which the oldest message arrived.
     pub fn oldest_ms(&self) -> Option<u64> {
         let oldest = self.copies.iter().find_map(|copy| copy.message.as_ref());
-        oldest.map(|message| message.since_ms())
+        oldest
+            .map(|message| message.since_ms())
+            .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
     }
 
     fn release(&mut self, message: Option<&Stored>, counts: &mut Counts) {
@@ -209,14 +264,18 @@ impl Queue {
     /// Drops all copies, because the session or the shared subscription ends.
     pub fn end_all(&self, counts: &mut Counts) {
         counts.drop(Dropped::SessionEnd, u64::from(self.undone));
-        for message in self.copies.iter().filter_map(|copy| copy.message.as_ref()) {
+        counts.stored.chunks.queues -= u64::from(self.has_chunks());
+        for segment in self.segments() {
+            counts.stored.chunks.subtract(&segment.chunk);
+        }
+        for message in self.resident().filter_map(|copy| copy.message.as_ref()) {
             counts.stored.release(message);
         }
     }
 
     /// Records the outcome that the owner reports for a range of copies. Settled copies do not change.
     pub fn settle(&mut self, first: u64, count: u32, fate: Fate, counts: &mut Counts) {
-        let end = (first.saturating_add(u64::from(count))).min(self.end());
+        let end = (first.saturating_add(u64::from(count))).min(self.head_end());
         for sequence in first.max(self.first)..end {
             let copy = &mut self.copies[(sequence - self.first) as usize];
             if copy.stage == Stage::Done {
@@ -285,13 +344,21 @@ impl Queue {
         }
     }
 
-    /// Sets the number of dropped copies from a snapshot.
-    pub fn with_overflowed(self, overflowed: u64) -> Self {
-        Self { overflowed, ..self }
+    /// Sets further fields from a snapshot.
+    pub fn with_counts(self, overflowed: u64, behind_kept: u32) -> Self {
+        Self {
+            overflowed,
+            behind_kept,
+            ..self
+        }
     }
 
     /// Appends a copy, whatever the limits are.
     pub fn append(&mut self, copy: QueueEntry, counts: &mut Counts) {
+        self.append_to(self.tail_number(), copy, counts);
+    }
+
+    fn append_to(&mut self, run: usize, copy: QueueEntry, counts: &mut Counts) {
         if let Some(message) = &copy.message {
             self.bytes += message.held_bytes();
             self.resident_bytes += message.resident_bytes();
@@ -299,17 +366,22 @@ impl Queue {
         }
         self.undone += u32::from(copy.stage != Stage::Done);
         self.unreceived += u32::from(copy.is_unreceived());
-        self.copies.push_back(copy);
+        self.place(run, copy);
     }
 
     /// Panics if an invariant is broken. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn check_invariants(&self) {
         let undone = self.copies.iter().filter(|copy| copy.stage != Stage::Done);
-        assert_eq!(undone.count(), self.undone as usize);
-        let unreceived = self.copies.iter().filter(|copy| copy.is_unreceived());
+        self.check_cold();
+        let cold = self.cold_size();
+        assert_eq!(undone.count() as u64 + cold.copies, u64::from(self.undone));
+        let unreceived = self.resident().filter(|copy| copy.is_unreceived());
         assert_eq!(unreceived.count(), self.unreceived as usize);
-        assert_eq!(self.copies.iter().map(bytes_of).sum::<u64>(), self.bytes);
+        assert_eq!(
+            self.copies.iter().map(bytes_of).sum::<u64>() + cold.bytes,
+            self.bytes
+        );
         assert!(
             self.copies
                 .front()

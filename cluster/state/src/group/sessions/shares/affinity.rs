@@ -56,7 +56,7 @@ impl Share {
     }
 
     fn take_unsent(&mut self, passes: &mut usize) -> Option<(u64, usize)> {
-        while self.queue.sent_end() < self.queue.end() && *passes < PASSES_MAX {
+        while self.queue.sent_end() < self.queue.head_end() && *passes < PASSES_MAX {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
             let member = member.filter(|at| self.members[*at].has_capacity());
@@ -123,7 +123,7 @@ impl Share {
     /// Tells whether a round of assignments is due, although no message, acknowledgement or member has come.
     pub fn is_due(&self, now_ms: u64) -> bool {
         let may_pass = self.strategy == ShareStrategy::WaitByTopic
-            && self.queue.sent_end() < self.queue.end()
+            && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity);
         may_pass || self.stalled(now_ms, false).is_some()
     }

@@ -88,8 +88,12 @@ impl Shares {
         text: &[u8],
         change: impl FnOnce(&mut Queue),
     ) -> bool {
-        let queue = self.queue_mut(str::from_utf8(text).unwrap_or_default());
-        queue.map(change).is_some()
+        let Some(share) = self.all.get_mut(str::from_utf8(text).unwrap_or_default()) else {
+            return false;
+        };
+        change(&mut share.queue);
+        share.note(self.spill_rule, &mut self.noted);
+        true
     }
 
     /// Ends all shares. None may have a connected member.
@@ -127,7 +131,7 @@ impl FrozenShares {
             let mut copies: Vec<_> = late.chain(waiting.filter(is_unmoved)).collect();
             copies.sort_by_key(|(sequence, _)| *sequence);
             let copies = copies.into_iter().map(|(_, copy)| copy.clone()).collect();
-            Captured::of_share(head, copies)
+            Captured::of_share(head, copies, &queue)
         });
         captured.collect()
     }

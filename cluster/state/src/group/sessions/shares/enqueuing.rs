@@ -30,7 +30,7 @@ impl Share {
             };
         }
         // A backlog from before feature level 10 goes by topic. Later messages of its topics must not go to other members.
-        let oldest = || self.message(self.queue.first());
+        let oldest = || self.queue.resident().next()?.message.as_ref();
         if message.slot != 0 && oldest().is_some_and(|oldest| oldest.slot() == 0) {
             return self.enqueue(
                 &Publication {

@@ -35,7 +35,7 @@ impl Share {
         });
         assert!(sent.eq(known), "every assigned message has a holder");
         let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX;
-        let unsent = (self.queue.sent_end()..self.queue.end()).filter(|_| !is_held_up);
+        let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);
         let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
         let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());
         assert!(is_idle, "nothing waits while a member can take it");

@@ -1,6 +1,6 @@
 //! Lets the rules and the ceiling of the group reach the queues of shared subscriptions.
 
-use flotte_proto::{Overflow, QueueLimits};
+use flotte_proto::{Measure, Overflow, QueueLimits};
 
 use super::Shares;
 use super::share::Share;
@@ -53,10 +53,15 @@ impl Shares {
         let Some(share) = self.all.get_mut(text) else {
             return;
         };
-        while share.first_passed().is_some() && cut.takes_one(&share.queue) {
+        let spares_head = share.queue.has_chunks() && cut.measure == Measure::Resident;
+        while (!spares_head || share.queue.head_excess() > 0)
+            && share.first_passed().is_some()
+            && cut.takes_one(&share.queue)
+        {
             share.drop_passed(counts);
         }
         share.queue.trim(cut, share.queue.sent_end(), counts);
         share.close_gaps(&mut self.moves);
+        share.note(self.spill_rule, &mut self.noted);
     }
 }

@@ -16,6 +16,7 @@ mod legacy;
 mod limits;
 mod member;
 mod moves;
+mod paging;
 mod records;
 mod returned;
 mod share;
@@ -36,7 +37,7 @@ use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication,
-    SettledSession, ShareLane, ShareStrategy, Wants,
+    SettledSession, ShareLane, ShareStrategy, SpillRule, Wants,
 };
 pub use member::WIDE_WINDOW_MIN;
 use member::{Member, Terms, watcher_key};
@@ -60,6 +61,9 @@ pub struct Shares {
     moves: Moves,
     /// Files for the payloads of long queues.
     files: PayloadFiles,
+    /// The rule of the latest entry, and the long queues that the current entry has changed.
+    pub(super) spill_rule: SpillRule,
+    pub(super) noted: Vec<Arc<str>>,
 }
 
 /// The effects of a log entry on shares.
@@ -137,6 +141,7 @@ impl Shares {
         let result = change(share, &mut context);
         share.deal(&mut context);
         share.close_gaps(&mut self.moves);
+        share.note(self.spill_rule, &mut self.noted);
         apply.updates.moves |= self.moves.last_key > last_key;
         Some(result)
     }
@@ -286,8 +291,12 @@ impl Shares {
     /// The shares whose queues may hold expired messages, or that have assignments to catch up on.
     pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
         let all = self.all.values();
-        all.filter(move |share| share.queue.may_hold_expired(now_ms) || share.is_due(now_ms))
-            .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
+        all.filter(move |share| {
+            share.queue.may_hold_expired(now_ms)
+                || share.is_due(now_ms)
+                || share.needs_round(self.spill_rule, now_ms)
+        })
+        .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
     }
 
     /// Removes expired messages that were never assigned to a member, and makes the assignments that are due.

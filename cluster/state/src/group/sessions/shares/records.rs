@@ -70,7 +70,7 @@ impl Shares {
         let text = text(&record.share)?;
         let mut share = Share::new(text, record.limits.unwrap_or_default(), record.version);
         share.queue = Queue::restored(record.first, record.sent_end, record.expires_from_ms)
-            .with_overflowed(record.overflowed);
+            .with_counts(record.overflowed, record.behind_kept);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         share.lane = record.lane;
@@ -140,6 +140,7 @@ impl Share {
             sent_end: self.queue.sent_end(),
             expires_from_ms: self.queue.expires_from_ms(),
             overflowed: self.queue.overflowed(),
+            behind_kept: self.queue.behind_kept,
             version: self.version,
             turn: self.turn as u32,
             members: members.collect(),

@@ -225,7 +225,7 @@ impl Share {
                 .or_else(|| {
                     let next = self.queue.sent_end();
                     self.queue.note_sent(next + 1);
-                    (next < self.queue.end()).then_some(next)
+                    (next < self.queue.head_end()).then_some(next)
                 })?;
             match self.message(sequence) {
                 Some(message) if !message.is_expired(context.now_ms) => return Some(sequence),

@@ -35,7 +35,7 @@ impl Rig {
         records_of(captured).map(Result::unwrap).collect()
     }
 
-    fn backup(&mut self) -> Vec<Record> {
+    pub(super) fn backup(&mut self) -> Vec<Record> {
         let watch = self.state.watch();
         self.copy_shares(self.copy_sessions(watch))
     }
@@ -50,11 +50,11 @@ impl Rig {
         RestoreReply::decode(self.run(A, Command::Restore(restore)).0).unwrap()
     }
 
-    fn step(&mut self, attempt: u64, step: RestoreStep) -> RestoreReply {
+    pub(super) fn step(&mut self, attempt: u64, step: RestoreStep) -> RestoreReply {
         self.restore(attempt, restore::Command::Step(step.into()))
     }
 
-    fn load(&mut self, attempt: u64, records: &[Record]) -> Vec<RestoreReply> {
+    pub(super) fn load(&mut self, attempt: u64, records: &[Record]) -> Vec<RestoreReply> {
         let commands = records.iter().cloned().map(|record| match record {
             Record::Session(one) => restore::Command::Session(one),
             Record::Share(one) => restore::Command::Share(one),

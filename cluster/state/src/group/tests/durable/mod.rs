@@ -2,6 +2,7 @@
 
 mod backup;
 mod ceiling;
+mod chunks;
 mod devices;
 mod ended_shares;
 mod lanes;

@@ -1,0 +1,140 @@
+//! Moves the copies of long queues between memory and chunks. Commands only note the queues that they change. A [`Round`] then
+//! serves those, as the last part of applying the entry.
+
+mod round;
+mod sum;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotte_cluster_chunks::ChunkStore;
+use flotte_cluster_sinks::LaneId;
+use flotte_proto::{DropExpired, SpillRule};
+pub use round::Round;
+pub use sum::ChunkSum;
+
+use super::counts::is_nearly_full;
+use super::queue::{Demand, Size};
+use super::{Session, Sessions};
+
+/// The head of a connected client holds its window. On a nearly full disk, it holds this much of it.
+const WINDOW_BYTES_MIN: u64 = 8 << 20;
+/// A sink's lane, or a shared queue with a connected member, loads no more once its head has this many unsent bytes.
+pub(super) const AHEAD_BYTES_MAX: u64 = 2 << 20;
+/// With less room on the disk, expired copies also leave the chunks of connected clients.
+const FREE_MIB_MIN: u32 = 64;
+/// The most unfinished queues that one command names.
+const NAMED_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(in crate::group) struct Paging {
+    pub store: ChunkStore,
+    /// The rule of the latest entry.
+    pub(super) rule: SpillRule,
+    /// The slots of the long queues that the current entry has changed.
+    noted: Vec<u32>,
+    /// The queues that a round has left with work. It only speeds up the leader's sweep, so it may differ between replicas.
+    unfinished: BTreeSet<QueueName>,
+}
+
+/// Slots differ between replicas, so names give the order.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum QueueName {
+    Session(Arc<[u8]>, u32),
+    Share(Arc<str>),
+}
+
+impl Paging {
+    /// Call it after a change of a session's queue, or of its reader.
+    #[inline]
+    pub(super) fn note(&mut self, slot: u32, session: &Session) {
+        if session.queue.is_long(self.rule) && self.noted.last() != Some(&slot) {
+            self.noted.push(slot);
+        }
+    }
+
+    /// Call it when a session ends. Another session may get its slot, but not at all replicas.
+    pub(super) fn forget(&mut self, slot: u32) {
+        self.noted.retain(|noted| *noted != slot);
+    }
+
+    /// Call it for each `DropExpired`, so that queues which have ended do not stay in the list.
+    pub fn handle_sweep(&mut self) {
+        self.unfinished.clear();
+    }
+}
+
+impl Sessions {
+    /// The command that lets the queues go on which the last rounds have left with work.
+    pub fn unfinished(&self) -> Option<DropExpired> {
+        self.paging.unfinished.first()?;
+        let mut command = DropExpired::default();
+        for name in self.paging.unfinished.iter().take(NAMED_MAX) {
+            match name {
+                QueueName::Session(client, _) => {
+                    command.clients.push(Bytes::copy_from_slice(client))
+                }
+                QueueName::Share(text) => {
+                    command.shares.push(Bytes::copy_from_slice(text.as_bytes()))
+                }
+            }
+        }
+        Some(command)
+    }
+
+    pub(in crate::group) fn set_spill_rule(&mut self, rule: SpillRule) {
+        (self.paging.rule, self.shares.spill_rule) = (rule, rule);
+    }
+}
+
+impl Session {
+    /// Tells whether a round would change the queue.
+    pub(super) fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
+        self.queue.is_long(rule)
+            && self
+                .queue
+                .next_step(self.demand(rule), rule, now_ms)
+                .is_some()
+    }
+
+    fn demand(&self, rule: SpillRule) -> Demand {
+        let (first, reserve) = (self.queue.first(), Demand::reserve(rule));
+        let mut protected_end = self.protected_end().max(first);
+        let open = protected_end - first;
+        let (from, size) = if self.is_connected {
+            (
+                first,
+                Size {
+                    copies: open + reserve.copies,
+                    bytes: WINDOW_BYTES_MIN + (u64::from(rule.free_mib) << 20),
+                },
+            )
+        } else if self.has_reader() {
+            (
+                protected_end,
+                Size {
+                    copies: open / 2 + reserve.copies,
+                    bytes: AHEAD_BYTES_MAX,
+                },
+            )
+        } else {
+            (protected_end, reserve)
+        };
+        // Operators may list any dead letter.
+        if LaneId::is_dead(&self.client) {
+            protected_end = u64::MAX;
+        }
+        // A connection remembers sequence numbers, so they change only if room is needed.
+        let may_expire = !self.is_connected
+            || is_nearly_full(&self.queue, &self.limits)
+            || rule.free_mib < FREE_MIB_MIN;
+        Demand {
+            from,
+            size,
+            protected_end,
+            may_load: true,
+            may_expire,
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! The paging after one entry. It pauses for each read and write, so that the state is never locked while the disk works.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_chunks::{ChunkFile, ChunkStore};
+use flotte_proto::{ChunkCopy, SpillRule};
+
+use super::QueueName;
+use crate::group::sessions::queue::{Chunk, Demand, Queue, Size, Step};
+use crate::group::sessions::{Counts, PayloadFiles, Sessions, Sums, Updates};
+
+/// The effort of a step that reads or writes a chunk. Any other step counts 1.
+const IO_EFFORT: u32 = 64;
+/// The most effort for one queue, and for all. Loads go on beyond the second limit, because readers wait for them.
+const QUEUE_EFFORT_MAX: u32 = 8 * IO_EFFORT;
+const ROUND_EFFORT_MAX: u32 = 24 * IO_EFFORT;
+
+#[derive(Debug)]
+pub struct Round {
+    store: ChunkStore,
+    rule: SpillRule,
+    group: GroupId,
+    index: u64,
+    now_ms: u64,
+    /// The last one is being served.
+    queues: Vec<QueueName>,
+    /// What "drop-old" has still to apply to that queue.
+    limit: Option<Size>,
+    queue_effort: u32,
+    effort: u32,
+    created: u32,
+    io: Option<Io>,
+    /// The result of the last read.
+    content: Option<Vec<ChunkCopy>>,
+}
+
+#[derive(Debug)]
+enum Io {
+    Write(ChunkFile),
+    /// With the chunk that will be read next.
+    Read(Arc<Chunk>, Option<Arc<Chunk>>),
+}
+
+/// What a step has done with the current queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    GoesOn,
+    Done,
+    Postponed,
+}
+
+impl Sessions {
+    /// Returns `None` if the entry has changed no long queue.
+    pub(in crate::group) fn begin_round(
+        &mut self,
+        group: GroupId,
+        index: u64,
+        now_ms: u64,
+    ) -> Option<Round> {
+        if self.paging.noted.is_empty() && self.shares.noted.is_empty() {
+            return None;
+        }
+        let mut slots = std::mem::take(&mut self.paging.noted);
+        slots.sort_unstable();
+        slots.dedup();
+        let sessions = slots.into_iter().filter_map(|slot| {
+            Some(QueueName::Session(
+                Arc::clone(&self.all.get(slot)?.client),
+                slot,
+            ))
+        });
+        let mut queues =
+            Vec::from_iter(sessions.chain(self.shares.noted.drain(..).map(QueueName::Share)));
+        queues.sort_unstable();
+        queues.dedup();
+        Some(Round {
+            store: self.paging.store.clone(),
+            rule: self.paging.rule,
+            group,
+            index,
+            now_ms,
+            queues,
+            limit: None,
+            queue_effort: 0,
+            effort: 0,
+            created: 0,
+            io: None,
+            content: None,
+        })
+    }
+
+    /// Takes steps until the round ends, or returns `true` because it needs [`Round::run_io`]. Fails on a disk error.
+    pub(in crate::group) fn advance_round(
+        &mut self,
+        round: &mut Round,
+        updates: &mut Updates,
+    ) -> io::Result<bool> {
+        while round.io.is_none()
+            && let Some(name) = round.queues.last().cloned()
+        {
+            let progress = match &name {
+                QueueName::Session(_, slot) => self.step_session(*slot, round, updates)?,
+                QueueName::Share(text) => self.step_share(text, round, updates)?,
+            };
+            if progress == Progress::Postponed {
+                self.paging.unfinished.insert(name);
+            }
+            if progress != Progress::GoesOn {
+                round.queues.pop();
+                (round.limit, round.queue_effort) = (None, 0);
+            }
+        }
+        self.shares.noted.clear();
+        Ok(round.io.is_some())
+    }
+
+    fn step_session(
+        &mut self,
+        slot: u32,
+        round: &mut Round,
+        updates: &mut Updates,
+    ) -> io::Result<Progress> {
+        let Some(session) = self.all.get_mut(slot) else {
+            return Ok(Progress::Done);
+        };
+        self.sums.subtract(Sums::of(session));
+        let (demand, head_end) = (session.demand(round.rule), session.queue.head_end());
+        let progress = round.step(
+            &mut session.queue,
+            demand,
+            &mut self.files,
+            &mut self.counts,
+        );
+        self.sums.add(Sums::of(session));
+        if session.queue.head_end() > head_end && session.has_reader() {
+            updates.members.push(Arc::clone(&session.client));
+        }
+        progress
+    }
+
+    fn step_share(
+        &mut self,
+        text: &str,
+        round: &mut Round,
+        updates: &mut Updates,
+    ) -> io::Result<Progress> {
+        let (shares, mut apply) = self.apply_to_shares(round.now_ms);
+        let progress = shares.page_queue(text, &mut apply, |queue, demand, files, counts| {
+            round.step(queue, demand, files, counts)
+        });
+        updates.members.append(&mut apply.updates.members);
+        updates.moves |= apply.updates.moves;
+        progress.unwrap_or(Ok(Progress::Done))
+    }
+}
+
+impl Round {
+    /// Blocks. After an error, the replica cannot go on.
+    pub fn run_io(&mut self) -> io::Result<()> {
+        match self.io.take() {
+            // After a failure the chunk stays in memory, and no snapshot succeeds without it.
+            Some(Io::Write(file)) => drop(file.flush()),
+            Some(Io::Read(chunk, next)) => {
+                self.content = Some(chunk.decode(chunk.file.load()?)?);
+                next.inspect(|next| next.file.read_ahead());
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// A step that needs a chunk's content asks for it, and changes nothing. So the next call finds the same step.
+    fn step(
+        &mut self,
+        queue: &mut Queue,
+        demand: Demand,
+        files: &mut PayloadFiles,
+        counts: &mut Counts,
+    ) -> io::Result<Progress> {
+        let head_end = queue.head_end();
+        self.limit = self.limit.or(queue.take_limit());
+        if let Some(limit) = self.limit {
+            queue.drop_beyond(limit, demand.protected_end, counts);
+            if queue.head_end() > head_end {
+                // A shared queue now assigns these copies, which changes its demand.
+                return Ok(Progress::GoesOn);
+            }
+        }
+        let next = queue.next_step(demand, self.rule, self.now_ms);
+        let is_due = |step: &Step| {
+            self.queue_effort < QUEUE_EFFORT_MAX
+                && (*step == Step::Load || self.effort < ROUND_EFFORT_MAX)
+        };
+        let Some(step) = next.clone().filter(is_due) else {
+            queue.end_steps(self.now_ms);
+            return Ok(next.map_or(Progress::Done, |_| Progress::Postponed));
+        };
+        let effort = if matches!(step, Step::Keep(_) | Step::Expire(_)) {
+            1
+        } else {
+            IO_EFFORT
+        };
+        match (step, self.content.take()) {
+            (Step::Load, None) => return Ok(self.ask(queue, 0)),
+            (Step::Rewrite(number), None) => return Ok(self.ask(queue, number)),
+            (Step::Load, Some(copies)) => queue.load(
+                copies,
+                demand.may_expire.then_some(self.now_ms),
+                files,
+                counts,
+            ),
+            (Step::Rewrite(number), Some(copies)) => {
+                let end = queue.unpack(number, copies, self.now_ms, files, counts);
+                if let Some(places) = queue.to_repack(number, end, demand, self.rule) {
+                    queue.pack(number, places, counts, |data| self.create(data))?;
+                }
+            }
+            (Step::Spill(places), _) => queue.spill(places, counts, |data| self.create(data))?,
+            (Step::Keep(end), _) => queue.keep(end),
+            (Step::Expire(number), _) => queue.expire(number, counts),
+        }
+        (self.effort, self.queue_effort) = (self.effort + effort, self.queue_effort + effort);
+        Ok(Progress::GoesOn)
+    }
+
+    fn ask(&mut self, queue: &Queue, number: usize) -> Progress {
+        self.io = queue
+            .chunk(number)
+            .map(|chunk| Io::Read(chunk, queue.chunk(number + 1)));
+        Progress::GoesOn
+    }
+
+    fn create(&mut self, data: Bytes) -> ChunkFile {
+        let file = self
+            .store
+            .create(self.group, self.index, self.created, data);
+        (self.created, self.io) = (self.created + 1, Some(Io::Write(file.clone())));
+        file
+    }
+}

@@ -1,0 +1,195 @@
+//! A run of unsent copies in a file, and the summary that stays in memory.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotte_cluster_chunks::ChunkFile;
+use flotte_proto::{ChunkCopy, ChunkSummary, ExpiryBand};
+use prost::Message as _;
+use twox_hash::XxHash3_64;
+
+use super::{Ids, QueueEntry, Size, Stage};
+use crate::group::sessions::{PayloadFiles, Stored};
+
+/// A band has at most this part of the copies that expire, and of their bytes.
+const BANDS: u64 = 8;
+/// A chunk is written again when this part of its expiring copies, or of their bytes, has expired.
+const REWRITE_PART: u64 = 4;
+/// It waits this long for that, because the other copies may expire a moment later.
+const REWRITE_DELAY_MS: u64 = 2_000;
+/// The memory of a chunk without its bands: in its queue, in the store, and in two snapshots.
+const MEMORY_BYTES: usize = 512;
+
+#[derive(Debug)]
+pub struct Chunk {
+    pub file: ChunkFile,
+    pub summary: ChunkSummary,
+}
+
+impl Chunk {
+    /// Returns the content and the summary for these copies. Fails if a payload cannot be read from its file.
+    pub(super) fn encode<'a>(
+        copies: impl Iterator<Item = &'a QueueEntry>,
+    ) -> io::Result<(Bytes, ChunkSummary)> {
+        let (mut data, mut summary, mut ends) = (Vec::new(), ChunkSummary::default(), Vec::new());
+        for copy in copies {
+            let stored = copy
+                .message
+                .as_ref()
+                .expect("an unsent copy has its message");
+            let (message, expires_at_ms, since_ms) = (
+                stored.publication()?,
+                stored.expires_at_ms(),
+                stored.since_ms(),
+            );
+            if summary.copies == 0 {
+                summary.oldest_ms = since_ms;
+            }
+            summary.copies += 1;
+            summary.bytes += stored.held_bytes();
+            summary.has_retained |= message.retain_index != 0;
+            for part in [&message.topic, &message.properties, &message.payload] {
+                summary.digest =
+                    summary.digest.rotate_left(1).wrapping_mul(31) ^ XxHash3_64::oneshot(part);
+            }
+            if expires_at_ms != 0 {
+                ends.push((expires_at_ms, stored.held_bytes()));
+            }
+            let record = ChunkCopy {
+                message: Some(message),
+                expires_at_ms,
+                since_ms,
+                qos: copy.qos.into(),
+                retain: copy.retain,
+                subscription_ids: copy.ids.as_slice().to_vec(),
+            };
+            record.encode_length_delimited(&mut data)?;
+        }
+        summary.bands = bands(ends);
+        Ok((data.into(), summary))
+    }
+
+    /// Decodes the content of the file. A lost file gives copies that cannot be sent. So they are counted as dropped, and the later
+    /// copies keep their sequence numbers.
+    pub fn decode(&self, data: Option<Bytes>) -> io::Result<Vec<ChunkCopy>> {
+        let count = self.summary.copies as usize;
+        let Some(mut data) = data else {
+            let lost = ChunkCopy {
+                message: Some(Stored::lost()),
+                since_ms: self.summary.oldest_ms,
+                qos: 1,
+                ..ChunkCopy::default()
+            };
+            return Ok(vec![lost; count]);
+        };
+        let mut copies = Vec::with_capacity(count);
+        for _ in 0..count {
+            copies.push(ChunkCopy::decode_length_delimited(&mut data)?);
+        }
+        Ok(copies)
+    }
+
+    /// Reads the copies for a reader outside the state. Blocks.
+    pub(in crate::group::sessions) fn read(
+        &self,
+    ) -> io::Result<impl Iterator<Item = QueueEntry> + use<>> {
+        let mut files = PayloadFiles::default();
+        Ok(self
+            .decode(self.file.read()?)?
+            .into_iter()
+            .map(move |copy| entry_of(copy, &mut files)))
+    }
+
+    pub(super) fn size(&self) -> Size {
+        Size {
+            copies: self.summary.copies,
+            bytes: self.summary.bytes,
+        }
+    }
+
+    /// The size of the first `count` bands.
+    pub(super) fn bands_size(&self, count: usize) -> Size {
+        let bands = self.summary.bands.iter().take(count);
+        bands.fold(Size::default(), |sum, band| {
+            sum + Size {
+                copies: band.copies,
+                bytes: band.bytes,
+            }
+        })
+    }
+
+    /// The state time at which all copies have expired.
+    pub(super) fn expired_ms(&self) -> u64 {
+        let last = self
+            .summary
+            .bands
+            .last()
+            .filter(|_| self.bands_size(usize::MAX) == self.size());
+        last.map_or(u64::MAX, |band| band.last_ms)
+    }
+
+    /// The state time from which the chunk is dropped, or written again without its expired copies.
+    pub(super) fn due_ms(&self) -> u64 {
+        let all = self.bands_size(usize::MAX);
+        let band = (1..).zip(&self.summary.bands).find(|(count, _)| {
+            let expired = self.bands_size(*count);
+            expired.copies * REWRITE_PART >= all.copies || expired.bytes * REWRITE_PART >= all.bytes
+        });
+        band.map_or(u64::MAX, |(_, band)| {
+            band.last_ms
+                .saturating_add(REWRITE_DELAY_MS)
+                .min(self.expired_ms())
+        })
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        (MEMORY_BYTES + size_of_val(&self.summary.bands[..])) as u64
+    }
+}
+
+pub(super) fn entry_of(copy: ChunkCopy, files: &mut PayloadFiles) -> QueueEntry {
+    let stored = Stored::expiring(
+        &copy.message.unwrap_or_default(),
+        copy.expires_at_ms,
+        copy.since_ms,
+        files,
+    );
+    QueueEntry {
+        message: Some(Arc::new(stored)),
+        ids: Ids::new(&copy.subscription_ids),
+        qos: copy.qos.min(2) as u8,
+        retain: copy.retain,
+        stage: Stage::Waiting,
+        is_assigned: false,
+    }
+}
+
+/// Divides copies, each given by its expiry and its size.
+fn bands(mut ends: Vec<(u64, u64)>) -> Vec<ExpiryBand> {
+    ends.sort_unstable();
+    let (all_copies, all_bytes) = (
+        ends.len() as u64,
+        ends.iter().map(|(_, bytes)| bytes).sum::<u64>(),
+    );
+    let mut bands: Vec<ExpiryBand> = Vec::new();
+    for (end_ms, bytes) in ends {
+        let fits = |band: &ExpiryBand| {
+            (band.copies + 1) * BANDS <= all_copies && (band.bytes + bytes) * BANDS <= all_bytes
+        };
+        match bands.last_mut() {
+            Some(band) if band.first_ms == end_ms || fits(band) => {
+                (band.last_ms, band.copies, band.bytes) =
+                    (end_ms, band.copies + 1, band.bytes + bytes)
+            }
+            _ => bands.push(ExpiryBand {
+                first_ms: end_ms,
+                last_ms: end_ms,
+                copies: 1,
+                bytes,
+            }),
+        }
+    }
+    bands.shrink_to_fit();
+    bands
+}
