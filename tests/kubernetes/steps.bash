@@ -27,6 +27,7 @@ operate() {
         step "it is uninstalled" uninstall_release &&
         step "a new release has zones" install_release "$chart" survives_a_zone &&
         step "helm test passes" helm test flotte --logs &&
+        step "a declared sink delivers, with a header from its Secret" declares_a_sink &&
         step "that one is uninstalled" uninstall_release &&
         step "an upgrade repairs a failed install on one machine" repairs_an_install
 }
@@ -126,6 +127,19 @@ rolls_back_twice() {
 
 has_updated() {
     [[ "$(kubectl get statefulset flotte --output 'jsonpath={.status.updatedReplicas}')" == "$1" ]]
+}
+
+declares_a_sink() {
+    local target status=0
+    python3 -u "$root/tests/kubernetes/sink_target.py" 172.30.0.1 9000 >"$workdir/sink.log" &
+    target=$!
+    kubectl create secret generic sinks --from-literal 'login=Authorization: Token secret' &&
+        upgrade --set sinks.existingSecret=sinks \
+            --set-json 'sinks.declared.hook={"topics": ["sunk/#"], "http": {"url": "http://172.30.0.1:9000", "headers_file": "login"}}' &&
+        verify --duration 2 --topic sunk flotte.flotte.svc &&
+        eventually 30 grep -q '^Token secret .*"sunk/' "$workdir/sink.log" || status=1
+    kill "$target"
+    return "$status"
 }
 
 # The selector leaves the scheduler one machine. No pod of the install starts, because a Secret is missing.

@@ -21,6 +21,9 @@ use crate::{ChunkFile, ChunkId};
 /// After a start or a broken transfer, unused files stay this long. The next snapshot from the leader may list them.
 const GRACE: Duration = Duration::from_secs(300);
 
+/// A replica that lags longer counts as behind.
+const LINGER: Duration = Duration::from_secs(10);
+
 /// Clones share the store. The default keeps its chunks in memory.
 #[derive(Debug, Clone, Default)]
 pub struct ChunkStore {
@@ -43,6 +46,8 @@ struct Index {
     pins: BTreeMap<GroupId, Option<Pin>>,
     /// Until when the spare files of a group stay.
     grace: BTreeMap<GroupId, Instant>,
+    /// Since when each of the files that stay a little longer has been unused.
+    lingering: BTreeMap<ChunkId, Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -208,15 +213,31 @@ impl ChunkStore {
 
     /// Deletes the files that nobody needs. Blocks.
     pub fn collect(&self) {
+        self.collect_beyond(0);
+    }
+
+    /// Like [`Self::collect`], but up to `spare_bytes` stay a little longer. A replica that lags may find its own copy damaged.
+    pub fn collect_beyond(&self, mut spare_bytes: u64) {
         let now = Instant::now();
-        let index = self.index.lock();
-        let unused = Vec::from_iter(
+        let mut index = self.index.lock();
+        let mut unused = Vec::from_iter(
             index
                 .files
                 .values()
                 .filter(|file| index.is_unused(file, now))
                 .cloned(),
         );
+        let before = std::mem::take(&mut index.lingering);
+        let since = |file: &ChunkFile| before.get(&file.id()).copied().unwrap_or(now);
+        unused.sort_by_cached_key(|file| now - since(file));
+        unused.retain(|file| {
+            spare_bytes = spare_bytes.saturating_sub(file.id().disk_bytes());
+            let stays = spare_bytes > 0 && now - since(file) < LINGER;
+            index
+                .lingering
+                .extend(stays.then(|| (file.id(), since(file))));
+            !stays
+        });
         drop(index);
         for file in unused {
             file.delete();

@@ -47,6 +47,11 @@ fn a_file_stays_while_a_handle_or_the_newest_snapshot_has_it() {
     store.pin(GROUP, 6, &[]);
     assert_eq!(left(), [true, false, false]);
     drop(held);
+    store.collect_beyond(1 << 20);
+    assert!(
+        path(dir.path(), ids[0]).exists(),
+        "another replica may still ask for it"
+    );
     assert_eq!((left(), store.disk_bytes()), ([false; 3], 0));
 }
 

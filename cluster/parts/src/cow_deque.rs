@@ -59,7 +59,7 @@ impl<T> CowDeque<T> {
     }
 
     /// The items from the place `at` on.
-    pub fn iter_from(&self, at: usize) -> impl Iterator<Item = &T> {
+    pub fn iter_from(&self, at: usize) -> impl Iterator<Item = &T> + Clone {
         (at..self.len()).map(|at| &self[at])
     }
 

@@ -33,8 +33,10 @@ pub async fn free_chunks(node: Arc<Node>) {
         if is_full {
             make_room(&node);
         }
+        let usage = node.disk.usage();
+        let spare_bytes = usage.free.saturating_sub(node.config.disk.enough(&usage)) / 8;
         let due = spawn_blocking(move || {
-            store.collect();
+            store.collect_beyond(spare_bytes);
             groups.retain(|group| {
                 let Pinned {
                     bytes,

@@ -570,7 +570,7 @@ pub struct SpillRule {
     /// A shared queue loads no chunk while more messages than this wait for particular members. Its lanes divide the number.
     #[prost(uint32, tag = "4")]
     pub passed_max: u32,
-    /// What the disk limit leaves, in MiB. The window of a client loads no more than that, because loaded copies count in full.
+    /// What the disk limit leaves, in MiB. The window of a client loads no more than that, because snapshots hold loaded copies.
     #[prost(uint32, tag = "5")]
     pub free_mib: u32,
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use flotte_tests::cluster::{steady, wait_node_ready};
+use flotte_tests::cluster::{no_chunks, steady, wait_node_ready};
 use flotte_tests::run::{figure, until_blocking};
 use flotte_tests::{Broker, Launch, Version, Volume, admin, fresh, skip};
 
@@ -20,7 +20,7 @@ const SENT_BYTES: &str = "flotte_raft_snapshot_sent_bytes_total{group=\"1\"}";
 
 /// Each group has one replica, so a move is the only way to another node.
 fn launch(name: &str, groups: u32) -> Launch {
-    steady(Launch::new(name))
+    steady(no_chunks(Launch::new(name)))
         .env("FLOTTE_CLUSTER__SESSION_GROUPS", groups)
         .env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 1)
         .env("FLOTTE_SESSION__QUEUE_MAX_BYTES", "8 GiB")

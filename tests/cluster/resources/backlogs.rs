@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
-use flotte_tests::cluster::{launches, steady};
+use flotte_tests::cluster::{launches, no_chunks, steady};
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Version, admin, block_on, connect, publish, until,
 };
@@ -109,7 +109,7 @@ fn the_largest_queue_gives_way_to_a_small_one() {
         ("FLOTTE_SESSION__BACKLOG_DISK", 200),
     ] {
         block_on(async {
-            let nodes = [Launch::new("full").env(key, "1 MiB").start()];
+            let nodes = [no_chunks(Launch::new("full")).env(key, "1 MiB").start()];
             let (node, large) = (nodes[0].mqtt(), format!("large{}", "-".repeat(padding)));
             abandon(node, "large", &large).await;
             abandon(node, "small", "small").await;
@@ -129,7 +129,7 @@ fn the_largest_queue_gives_way_to_a_small_one() {
 #[test]
 fn a_queue_that_refuses_keeps_what_it_has_acknowledged_when_the_node_is_full() {
     block_on(async {
-        let node = Launch::new("refusing")
+        let node = no_chunks(Launch::new("refusing"))
             .env("FLOTTE_SESSION__BACKLOG_MEMORY", "1 MiB")
             .env("FLOTTE_SESSION__QUEUE", "client=backend;overflow=refuse")
             .start();
@@ -186,7 +186,7 @@ fn abandoned_sessions_stay_within_the_limit_wherever_their_publisher_is() {
 fn a_node_that_starts_with_more_than_its_limit_keeps_it() {
     const COUNT: u64 = 9_000;
     block_on(async {
-        let mut node = Launch::new("smaller").start();
+        let mut node = no_chunks(Launch::new("smaller")).start();
         abandon(node.mqtt(), "backend", "t").await;
         publish_numbers(&mut publisher(node.mqtt()).await, "t", 0..COUNT).await;
         node.kill9();

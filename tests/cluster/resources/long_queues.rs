@@ -98,6 +98,26 @@ fn a_queue_larger_than_its_memory_survives_the_kill_of_all_nodes_and_frees_the_d
 }
 
 #[test]
+fn at_the_disk_limit_the_long_queue_loses_its_oldest_chunks_and_a_short_one_nothing() {
+    let node = small(Launch::new("limited"))
+        .env("FLOTTE_SESSION__BACKLOG_DISK", "12 MiB")
+        .start();
+    block_on(async {
+        abandon(node.mqtt(), "device", "a/b").await;
+        publish_numbers(&mut publisher(node.mqtt()).await, "a/b", 0..100).await;
+    });
+    fill(&node, 0..COUNT);
+    wait_metric(&node, "flotte_backlog_disk_bytes", |bytes| {
+        bytes <= f64::from(12 << 20)
+    });
+    assert_eq!(block_on(drain(node.mqtt(), "device", 99)).len(), 100);
+    // Without chunks, the limit would hold 420 messages.
+    let kept = block_on(drain(node.mqtt(), "backend", COUNT - 1));
+    assert!((600..900).contains(&kept.len()), "{}", kept.len());
+    assert!(kept.iter().copied().eq(kept[0]..COUNT), "{kept:?}");
+}
+
+#[test]
 fn the_list_of_sessions_says_how_long_an_outage_the_disk_would_carry() {
     let node = Launch::new("planner").start();
     block_on(abandon(node.mqtt(), "backend", "#"));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotte_tests::cluster::no_chunks;
 use flotte_tests::{Client, Launch, Version, block_on, connect, publish, until};
 
 use crate::common::{durable, take};
@@ -15,7 +16,7 @@ const WINDOW: u16 = 50;
 #[test]
 fn the_memory_of_drained_queues_is_given_back_within_a_minute() {
     block_on(async {
-        let node = Launch::new("peak")
+        let node = no_chunks(Launch::new("peak"))
             .env("FLOTTE_SESSION__QUEUE_MEMORY", "1 GiB")
             .start();
         let names = Vec::from_iter((0..SESSIONS).map(|number| format!("away-{number}")));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
-use flotte_tests::cluster::{Cluster, launches, steady, wait_node_ready};
+use flotte_tests::cluster::{Cluster, launches, no_chunks, steady, wait_node_ready};
 use flotte_tests::packets::Connect;
 use flotte_tests::{
     Broker, Client, Launch, Version, Volume, admin, block_on, connect, fresh, publish, skip, until,
@@ -85,7 +85,7 @@ async fn publish_large(client: &mut Client, topic: &str, count: usize, kib: usiz
 #[test]
 fn a_backlog_may_use_the_memory_that_is_free() {
     const COUNT: u64 = 16_000;
-    let node = Node::start(Launch::new("roomy"));
+    let node = Node::start(no_chunks(Launch::new("roomy")));
     block_on(async {
         let (address, topic) = (node.broker.mqtt(), long_topic());
         node.set_high_water(node.resident_mib() + 128).await;
@@ -100,7 +100,8 @@ fn a_backlog_may_use_the_memory_that_is_free() {
 
 #[test]
 fn a_forgotten_session_keeps_no_client_out_of_a_nearly_full_node() {
-    let node = Node::start(Launch::new("tight").env("FLOTTE_RETAINED__MAX_BYTES", "1 GiB"));
+    let node =
+        Node::start(no_chunks(Launch::new("tight")).env("FLOTTE_RETAINED__MAX_BYTES", "1 GiB"));
     block_on(async {
         let (address, topic) = (node.broker.mqtt(), long_topic());
         abandon(address, "forgotten", &topic).await;

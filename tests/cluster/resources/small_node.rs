@@ -2,16 +2,20 @@
 
 use std::ops::Range;
 
-use flotte_tests::cluster::{Cluster, launches, steady};
+use flotte_tests::cluster::{Cluster, launches, no_chunks, steady};
 use flotte_tests::{Broker, Launch, Volume, admin, block_on, publish, skip, until};
 
 use super::backlogs::{PATIENCE, abandon, drain, publisher};
 use super::shortage::{long_topic, wait_too_small};
 use crate::common::{ctl, publish_numbers};
 
-/// The first node is the small one.
+/// The first node is the small one. The queue stays in memory.
 fn start(make_small: impl FnOnce(Launch) -> Launch) -> Cluster {
-    let mut all = launches(3).into_iter().map(|launch| {
+    start_from(launches(3).into_iter().map(no_chunks).collect(), make_small)
+}
+
+fn start_from(launches: Vec<Launch>, make_small: impl FnOnce(Launch) -> Launch) -> Cluster {
+    let mut all = launches.into_iter().map(|launch| {
         steady(launch)
             .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
             .device_topics("d/{client}/#")
@@ -169,7 +173,7 @@ fn a_tight_disk_gives_up_a_group_whose_snapshot_it_cannot_take_after_a_stop() {
     let Some(volume) = Volume::mount(100) else {
         skip!("nothing may be mounted here");
     };
-    let mut cluster = start(|launch| launch.data_dir(&volume.data()));
+    let mut cluster = start_from(launches(3), |launch| launch.data_dir(&volume.data()));
     cluster.nodes[0].stop();
     block_on(async {
         let mut client = publisher(cluster.mqtt(1)).await;

@@ -42,6 +42,8 @@ pub(super) struct Found {
     pub(super) urgent: Vec<Urgent>,
     /// The name and the bytes of the largest queue, and whether it is shared.
     pub(super) largest: Option<(u64, String, bool)>,
+    /// The same among the queues that do not lie on disk.
+    pub(super) largest_in_memory: Option<(u64, String, bool)>,
     /// The drops since the previous look. 0 unless this node leads the group.
     pub(super) dropped: u64,
     /// The rate of those drops in offline sessions and shared queues.
@@ -96,12 +98,9 @@ impl Group {
         let span_s = before.map_or(1.0, |(_, at)| (now - at).as_secs_f64().max(0.1));
         let mut found = Found::default();
         visit(&mut |queue: Queue<'_>| {
-            if found
-                .largest
-                .as_ref()
-                .is_none_or(|largest| largest.0 < queue.bytes)
-            {
-                found.largest = Some((queue.bytes, name_of(&queue), queue.is_shared));
+            note_size(&mut found.largest, &queue);
+            if !queue.is_on_disk {
+                note_size(&mut found.largest_in_memory, &queue);
             }
             if copies.is_led {
                 found.ages.add(&queue, time_ms);
@@ -212,7 +211,8 @@ impl Trend {
         // Only the largest queues give way when a node's budget is used up.
         let budgets = pressures
             .iter()
-            .filter(|budget| queue.bytes >= budget.largest_bytes / 2);
+            .filter(|budget| queue.bytes >= budget.largest_bytes / 2)
+            .filter(|budget| !(queue.is_on_disk && budget.limit == BacklogLimit::Memory));
         let all = own
             .into_iter()
             .chain(budgets.map(|budget| (budget.full_in_s, budget.limit)));
@@ -276,6 +276,15 @@ fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
     let (fill, own) = fill(queue);
     let budget = pressures.iter().find_map(|budget| budget.tight);
     budget.filter(|_| fill < 0.9).unwrap_or(own)
+}
+
+fn note_size(largest: &mut Option<(u64, String, bool)>, queue: &Queue<'_>) {
+    if largest
+        .as_ref()
+        .is_none_or(|largest| largest.0 < queue.bytes)
+    {
+        *largest = Some((queue.bytes, name_of(queue), queue.is_shared));
+    }
 }
 
 #[cfg(test)]

@@ -185,21 +185,24 @@ impl Watcher {
             limit,
             full_in_s,
             tight,
-            largest_bytes: self.largest().map_or(0, |largest| largest.0),
+            largest_bytes: self.largest(limit).map_or(0, |largest| largest.0),
             groups: self.groups.keys().map(|group| group.0).collect(),
         })
     }
 
-    fn largest(&self) -> Option<&(u64, String, bool)> {
+    fn largest(&self, limit: BacklogLimit) -> Option<&(u64, String, bool)> {
         self.groups
             .values()
-            .filter_map(|group| group.found.largest.as_ref())
+            .filter_map(|group| match limit {
+                BacklogLimit::Memory => group.found.largest_in_memory.as_ref(),
+                _ => group.found.largest.as_ref(),
+            })
             .max()
     }
 
     fn budget_warning(&self, node: &str, pressure: &Pressure) -> Option<String> {
         let left_s = pressure.full_in_s.filter(|left_s| *left_s < WARN_S)?;
-        let (_, name, is_shared) = self.largest()?;
+        let (_, name, is_shared) = self.largest(pressure.limit)?;
         Some(words::budget_fills(
             node,
             pressure.limit,

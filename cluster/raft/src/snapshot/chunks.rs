@@ -202,3 +202,109 @@ impl GroupSnapshots {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
+    use flotte_cluster_base::id::GroupId;
+    use flotte_cluster_base::machine::FrozenState;
+
+    use super::*;
+    use crate::types::SnapshotMeta;
+    use crate::{SnapshotStore, codec};
+
+    const GROUP: GroupId = GroupId(1);
+    type Image = BTreeMap<PathBuf, Vec<u8>>;
+
+    struct Queue(Vec<ChunkFile>);
+
+    impl FrozenState for Queue {
+        fn write(self: Box<Self>, _: &mut dyn io::Write) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn chunks(&self) -> Vec<ChunkId> {
+            self.0.iter().map(ChunkFile::id).collect()
+        }
+    }
+
+    /// Starts from `dir`, and applies the entries up to `last`. Each makes a chunk and reads an older one, and each third is followed by a
+    /// snapshot. `step` runs after each operation.
+    fn run(dir: &Path, last: u64, mut step: impl FnMut()) {
+        let store = SnapshotStore::open(dir).unwrap();
+        let (chunks, snapshots) = (store.chunks(), store.group(GROUP).unwrap());
+        chunks.end_grace(GROUP);
+        let (mut queue, applied) = snapshots.current().map_or_else(Default::default, |one| {
+            (
+                one.file.chunks.files.to_vec(),
+                super::super::index_of(&one.meta),
+            )
+        });
+        for index in applied + 1..=last {
+            queue.push(chunks.create(GROUP, index, 0, format!("chunk {index}").into()));
+            queue.last().unwrap().flush().unwrap();
+            step();
+            if index > 2 {
+                assert_eq!(
+                    queue.remove(0).load().unwrap().unwrap(),
+                    format!("chunk {}", index - 2)
+                );
+            }
+            if index % 3 == 0 {
+                let meta = SnapshotMeta {
+                    last_log_id: Some(codec::log_id(1, index)),
+                    ..SnapshotMeta::default()
+                };
+                snapshots
+                    .write(&meta, Box::new(Queue(queue.clone())), 0)
+                    .unwrap();
+                step();
+            }
+            chunks.collect();
+            step();
+        }
+    }
+
+    fn image(dir: &Path) -> Image {
+        let entries = [dir.to_owned(), dir.join("chunks")]
+            .into_iter()
+            .flat_map(fs::read_dir)
+            .flatten()
+            .flatten();
+        entries
+            .filter_map(|entry| {
+                Some((
+                    entry.path().strip_prefix(dir).ok()?.to_owned(),
+                    fs::read(entry.path()).ok()?,
+                ))
+            })
+            .collect()
+    }
+
+    #[test]
+    fn a_crash_in_or_after_any_operation_leaves_what_the_replay_needs_and_no_garbage() {
+        let (dir, mut images) = (tempfile::tempdir().unwrap(), vec![Image::new()]);
+        run(dir.path(), 9, || images.push(image(dir.path())));
+        for pair in images.windows(2) {
+            // In the middle, nothing is deleted yet, and a new chunk is incomplete.
+            let mut middle = pair[0].clone();
+            for (path, data) in &pair[1] {
+                middle.entry(path.clone()).or_insert(
+                    data[..data.len() - usize::from(path.starts_with("chunks"))].to_vec(),
+                );
+            }
+            for crashed in [&middle, &pair[1]] {
+                let copy = tempfile::tempdir().unwrap();
+                fs::create_dir(copy.path().join("chunks")).unwrap();
+                crashed
+                    .iter()
+                    .for_each(|(path, data)| fs::write(copy.path().join(path), data).unwrap());
+                run(copy.path(), 12, || ());
+                assert_eq!(image(copy.path()).len(), 3, "one snapshot and two chunks");
+            }
+        }
+    }
+}

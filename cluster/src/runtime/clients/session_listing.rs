@@ -67,7 +67,7 @@ pub fn led(node: &Node) -> Vec<LedSessions> {
                 .sessions()
                 .len()
                 .saturating_sub(state.sink_lane_ends().len()),
-            bytes: state.bytes(),
+            bytes: state.bytes() + state.backlog().chunks.file_bytes,
             lag: lags.max().unwrap_or(0),
             presence_lag_ms: oldest.map_or(0, |event| now_ms.saturating_sub(event.time_ms)),
             presence_dropped: state.presence().dropped(),

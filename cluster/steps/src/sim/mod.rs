@@ -90,13 +90,14 @@ fn promises_hold_whatever_happens() {
                 total.durable += counts.durable;
                 total.device_retains += counts.device_retains;
                 total.patterns += counts.patterns;
+                total.with_chunks += counts.with_chunks;
             }
             Err(violation) => fail(seed, &violation),
         }
     }
     eprintln!("{seeds} seeds, {steps} steps: {total:?}");
     assert!(
-        seeds == 1 || total.deliveries > 0,
+        seeds == 1 || total.deliveries > 0 && total.with_chunks > 0,
         "nothing was judged: {total:?}"
     );
     let happened = [

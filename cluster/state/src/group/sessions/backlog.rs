@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use flotte_cluster_sinks::LaneId;
-use flotte_proto::QueueLimits;
+use flotte_proto::{Measure, QueueLimits};
 
 use super::Sessions;
 use super::queue::Queue;
@@ -16,6 +16,8 @@ pub struct Backlog<'a> {
     pub is_shared: bool,
     /// This is one lane of a shared queue or of a sink.
     pub is_lane: bool,
+    /// Most of its messages take no memory.
+    pub is_on_disk: bool,
     /// The client or a member is connected.
     pub is_connected: bool,
     /// Distinguishes the queue from an earlier queue with the same name.
@@ -60,6 +62,7 @@ impl<'a> Backlog<'a> {
                 .end()
                 .saturating_sub(queue.sent_end().max(queue.first())),
             bytes: queue.bytes(),
+            is_on_disk: queue.has_chunks() && queue.size(Measure::Resident) == 0,
             overflowed: queue.overflowed(),
             limits: *limits,
             oldest_ms: queue.oldest_ms(),

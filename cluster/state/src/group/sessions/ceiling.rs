@@ -49,7 +49,7 @@ impl BacklogSum {
 
     /// The size in a snapshot. A summary takes less there than in memory.
     pub fn snapshot_bytes(self) -> u64 {
-        self.disk_bytes
+        (self.disk_bytes + self.chunks.exempt_bytes)
             .saturating_sub(Self::counted(self.chunks.file_bytes))
             + self.chunks.memory_bytes / 5
     }
@@ -214,7 +214,8 @@ impl Sessions {
             least_memory_bytes: stored.least_memory + fixed,
             disk_bytes: stored.disk
                 + copies * BacklogSum::COPY_DISK_BYTES
-                + BacklogSum::counted(stored.chunks.file_bytes),
+                + BacklogSum::counted(stored.chunks.file_bytes)
+                - stored.chunks.exempt_bytes,
             chunks: stored.chunks,
             inflow_bytes: self.counts.inflow_bytes,
             is_restoring,

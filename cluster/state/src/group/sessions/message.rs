@@ -2,7 +2,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -14,9 +14,9 @@ use flotte_proto::{BackupMessage, Publication, TraceContext};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::ChunkSum;
 use super::flags::Flags;
 use super::payload_files::{Counted, FiledPayload, PAYLOAD_BYTES_MIN, PayloadFiles};
+use super::{BacklogSum, ChunkSum};
 use crate::assemblies::PART_BYTES;
 
 /// Approximate overhead of a copy: its queue slot and its share of the message's fixed fields.
@@ -25,6 +25,10 @@ const COPY_BYTES: usize = 128;
 const MEMORY_BYTES: usize = 176;
 /// The size of a message in a snapshot beyond its data.
 const RECORD_BYTES: u64 = 32;
+/// Several queues have held the message.
+const SHARED: u8 = 1;
+/// The message comes from a chunk, so only one queue holds it.
+const LOADED: u8 = 2;
 /// No valid message has these properties.
 const LOST: &[u8] = &[0xFF];
 
@@ -44,8 +48,8 @@ pub struct Stored {
     flags: Flags,
     /// How many queues hold the message. Snapshots and senders may keep it alive for longer, so the `Arc` cannot tell.
     holders: AtomicU32,
-    /// Several queues have held the message.
-    is_shared: AtomicBool,
+    /// [`SHARED`], [`LOADED`] or 0.
+    mark: AtomicU8,
     /// The expiry in state time, or 0 for never.
     expires_at_ms: u64,
     retain_index: u64,
@@ -80,7 +84,7 @@ impl StoredBytes {
     /// Notes that one more queue holds a message.
     pub(super) fn hold(&mut self, message: &Stored) {
         if message.holders.fetch_add(1, Ordering::Relaxed) > 0 {
-            return message.is_shared.store(true, Ordering::Relaxed);
+            return message.mark.store(SHARED, Ordering::Relaxed);
         }
         self.add(message);
     }
@@ -89,6 +93,7 @@ impl StoredBytes {
         self.memory += message.memory_bytes();
         self.least_memory += message.least_memory_bytes();
         self.disk += message.disk_bytes();
+        self.chunks.exempt_bytes += message.exempt_bytes();
     }
 
     /// Notes that a queue no longer holds a message.
@@ -99,6 +104,10 @@ impl StoredBytes {
                 .least_memory
                 .saturating_sub(message.least_memory_bytes());
             self.disk = self.disk.saturating_sub(message.disk_bytes());
+            self.chunks.exempt_bytes = self
+                .chunks
+                .exempt_bytes
+                .saturating_sub(message.exempt_bytes());
         }
     }
 }
@@ -165,7 +174,7 @@ impl Stored {
             trace_bytes: trace.len() as u8,
             flags: Flags::of(publication),
             holders: AtomicU32::new(0),
-            is_shared: AtomicBool::new(false),
+            mark: AtomicU8::new(0),
             expires_at_ms,
             retain_index: publication.retain_index,
             since_ms,
@@ -340,7 +349,24 @@ impl Stored {
     }
 
     pub(super) fn is_shared(&self) -> bool {
-        self.is_shared.load(Ordering::Relaxed)
+        self.mark.load(Ordering::Relaxed) == SHARED
+    }
+
+    /// Marks a message that comes from a chunk.
+    pub(super) fn loaded(self) -> Self {
+        Self {
+            mark: LOADED.into(),
+            ..self
+        }
+    }
+
+    /// See [`ChunkSum::exempt_bytes`].
+    fn exempt_bytes(&self) -> u64 {
+        if self.mark.load(Ordering::Relaxed) != LOADED {
+            return 0;
+        }
+        self.disk_bytes() + BacklogSum::COPY_DISK_BYTES
+            - BacklogSum::counted(self.disk_bytes() - RECORD_BYTES)
     }
 
     /// Like `held_bytes`, but a payload counts only as far as it cannot go into a file. It is the same on all replicas.

@@ -127,6 +127,7 @@ impl Oracle {
         let mut effects = Effects::default();
         let reply = state.apply(group, index, data, &mut effects);
         let reply = reply.expect("the entry is valid");
+        self.counts.with_chunks += u64::from(state.backlog().chunks.queues > 0);
         state.check_invariants();
         for (id, client) in before {
             if self.groups[&group].client(&id) != client.as_ref() {

@@ -144,6 +144,8 @@ pub struct Counts {
     pub device_retains: u64,
     /// Patterns that were added to a running cluster.
     pub patterns: u64,
+    /// Entries after which a queue had chunks.
+    pub with_chunks: u64,
     /// How often the feature level rose.
     pub levels: u64,
 }

@@ -10,6 +10,8 @@ pub struct ChunkSum {
     pub file_bytes: u64,
     /// The memory of the summaries.
     pub memory_bytes: u64,
+    /// The part of the loaded copies that does not count against the disk limit. Otherwise a returning reader would cause a cut.
+    pub exempt_bytes: u64,
 }
 
 impl ChunkSum {
@@ -20,6 +22,7 @@ impl ChunkSum {
             copies: with(self.copies, other.copies),
             file_bytes: with(self.file_bytes, other.file_bytes),
             memory_bytes: with(self.memory_bytes, other.memory_bytes),
+            exempt_bytes: with(self.exempt_bytes, other.exempt_bytes),
         }
     }
 
@@ -37,6 +40,7 @@ impl ChunkSum {
             copies: chunk.summary.copies,
             file_bytes: chunk.file.id().disk_bytes(),
             memory_bytes: chunk.memory_bytes(),
+            exempt_bytes: 0,
         }
     }
 }

@@ -30,9 +30,18 @@ pub struct Chunk {
 impl Chunk {
     /// Returns the content and the summary for these copies. Fails if a payload cannot be read from its file.
     pub(super) fn encode<'a>(
-        copies: impl Iterator<Item = &'a QueueEntry>,
+        copies: impl Iterator<Item = &'a QueueEntry> + Clone,
     ) -> io::Result<(Bytes, ChunkSummary)> {
-        let (mut data, mut summary, mut ends) = (Vec::new(), ChunkSummary::default(), Vec::new());
+        // A buffer that grows would leave blocks of many sizes in the allocator.
+        let sizes = copies
+            .clone()
+            .flat_map(|copy| &copy.message)
+            .map(|message| message.disk_bytes() as usize + 16);
+        let (mut data, mut summary, mut ends) = (
+            Vec::with_capacity(sizes.sum()),
+            ChunkSummary::default(),
+            Vec::new(),
+        );
         for copy in copies {
             let stored = copy
                 .message
@@ -156,7 +165,7 @@ pub(super) fn entry_of(copy: ChunkCopy, files: &mut PayloadFiles) -> QueueEntry 
         files,
     );
     QueueEntry {
-        message: Some(Arc::new(stored)),
+        message: Some(Arc::new(stored.loaded())),
         ids: Ids::new(&copy.subscription_ids),
         qos: copy.qos.min(2) as u8,
         retain: copy.retain,

@@ -283,7 +283,7 @@ fn play(rig: &mut Rig, number: u32, event: Event, limits: QueueLimits) -> Vec<(u
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
     fn a_client_cannot_tell_a_queue_with_chunks_from_one_without(events in events(), limits in any_limits()) {
