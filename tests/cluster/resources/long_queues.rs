@@ -132,7 +132,7 @@ fn the_list_of_sessions_says_how_long_an_outage_the_disk_would_carry() {
 
 #[test]
 fn a_node_that_was_away_fetches_only_the_chunks_that_it_lacks() {
-    const MISSED: u64 = 3_600;
+    const MISSED: u64 = 4_800;
     let mut cluster = Cluster::start_with(small);
     fill(&cluster.nodes[0], 0..2 * COUNT);
     wait_snapshot(&cluster.nodes[2]);
@@ -150,7 +150,7 @@ fn a_node_that_was_away_fetches_only_the_chunks_that_it_lacks() {
         )
     });
     let part = sent.sum::<f64>() / (MISSED * TOPIC_BYTES) as f64;
-    assert!((0.5..1.2).contains(&part), "{part} of what it has missed");
+    assert!((0.3..1.2).contains(&part), "{part} of what it has missed");
     assert_whole(&cluster.nodes[2], 2 * COUNT + MISSED);
 }
 

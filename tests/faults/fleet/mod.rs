@@ -51,13 +51,7 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
     } else {
         Disks::Shared
     };
-    let mut arena = Arena::start(nodes, disks, |_, launch| {
-        tiny_chunks(launch)
-            .env("FLOTTE_SYS__PRESENCE", true)
-            .env("FLOTTE_AUTH__CLUSTER", "{}")
-            .env("FLOTTE_AUTH__ALLOW_ANONYMOUS", true)
-            .env("FLOTTE_ACL__DEFAULT", "allow")
-    });
+    let mut arena = Arena::start(nodes, disks, |_, launch| with_keys(launch));
     let world = Arc::new(World {
         addresses: arena.addresses()[..nodes.into()].to_vec(),
         ..World::default()
@@ -235,4 +229,12 @@ async fn stay(world: Arc<World>, node: usize) {
         }
         sleep(PAUSE).await;
     }
+}
+
+fn with_keys(launch: flotte_tests::Launch) -> flotte_tests::Launch {
+    tiny_chunks(launch)
+        .env("FLOTTE_SYS__PRESENCE", true)
+        .env("FLOTTE_AUTH__CLUSTER", "{}")
+        .env("FLOTTE_AUTH__ALLOW_ANONYMOUS", true)
+        .env("FLOTTE_ACL__DEFAULT", "allow")
 }
