@@ -90,11 +90,15 @@ impl Queue {
             (Measure::Resident, None) => self.resident_bytes,
             (Measure::Resident, Some(cold)) => {
                 let excess = self.head_excess();
-                let in_head =
-                    (self.resident_bytes - cold.resident_bytes) / (HEAD_COPIES + excess) * excess;
+                let in_head = self.head_resident_bytes() / (HEAD_COPIES + excess) * excess;
                 in_head + cold.resident_bytes.saturating_sub(TAIL_BYTES)
             }
         }
+    }
+
+    /// The part of the head that payload files cannot take.
+    pub fn head_resident_bytes(&self) -> u64 {
+        self.resident_bytes - self.cold.as_ref().map_or(0, |cold| cold.resident_bytes)
     }
 
     /// The number of copies that a shortage of memory may take from the head of a queue with chunks.

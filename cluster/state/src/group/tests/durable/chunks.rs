@@ -379,6 +379,25 @@ fn a_shortage_of_memory_spares_the_chunks_and_one_of_disk_drops_the_oldest() {
 }
 
 #[test]
+fn a_window_loads_only_what_the_memory_holds() {
+    let mut rig = spilling().away(&["c"], roomy());
+    for number in 0..12 {
+        let mut enqueue = numbered(number, 1, None);
+        enqueue.message.as_mut().unwrap().properties = vec![0; 200 << 10].into();
+        rig.enqueue(enqueue);
+    }
+    rig.come("c", roomy());
+    rig.sweep();
+    assert_eq!(rig.state.backlog().copies, 3);
+    assert!(
+        (0..4)
+            .flat_map(|_| rig.take_page(0))
+            .map(|(_, number)| number)
+            .eq(0..12)
+    );
+}
+
+#[test]
 fn a_hung_member_pulls_no_backlog_into_memory_and_loses_its_topics() {
     let mut rig = spilling().with_jobs(200);
     rig.member("hung", 2);
