@@ -73,17 +73,17 @@ pub(super) fn run(
                 }) = api.get("/status", &[])
                 && let Some(budget) = &node.backlog_room
             {
+                let outage = budget
+                    .outage_s
+                    .map(duration)
+                    .map_or_else(String::new, |time| {
+                        format!("; at this traffic, its disk would carry an outage of {time}")
+                    });
                 note(format_args!(
-                    "backlogs on {}: {}",
+                    "backlogs on {}: {}{outage}",
                     node.name,
                     backlogs::budget(budget, first_limit.as_ref())
                 ));
-                if let Some(seconds) = budget.outage_s {
-                    note(format_args!(
-                        "at the present traffic, its disk would carry an outage of {}",
-                        duration(seconds)
-                    ));
-                }
             }
             Ok(exit)
         }
