@@ -82,11 +82,11 @@ class Broker:
         ready = self.wait_until(lambda: re.search(rf"\bready\b.*?\b{self.listener}=(\S+)", self.log.read_text()))
         self.addr = ready.group(1)
 
-    def start_member(self, name, joins, binds, settings):
+    def start_member(self, name, joins, binds, settings, wrapper=()):
         """Starts a cluster member. `binds` are its MQTT, admin and cluster addresses; `joins` are all cluster addresses."""
         flags = [f"--{kind}-bind={address}" for kind, address in zip(("mqtt", "admin", "cluster"), binds)]
         flags += [f"--join={address}" for address in joins] + [f"--bootstrap-expect={len(joins)}", f"--node-name={name}"]
-        self.spawn([self.program, "serve", "--data-dir", self.directory / "data", *flags], settings)
+        self.spawn([*wrapper, self.program, "serve", "--data-dir", self.directory / "data", *flags], settings)
         self.addr, self.admin = binds[:2]
 
     def is_ready(self):
@@ -99,8 +99,7 @@ class Broker:
         return None
 
     def cpu_s(self):
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_s(self.pid)
 
     def written_bytes(self):
         """Bytes that the process has written to disk, as counted by the kernel."""
@@ -173,16 +172,21 @@ def three(program, settings=None):
 
 
 @contextlib.contextmanager
-def cluster(program, nodes, settings=None):
-    """A cluster whose nodes are all ready."""
+def cluster(program, nodes, settings=None, *, wrapper=(), addresses=None, advertised=None):
+    """A cluster whose nodes are all ready.
+
+    `wrapper` is a command that runs each node. `addresses` are all MQTT addresses, then all admin ones, then all cluster ones.
+    With `advertised`, the nodes reach each other at these addresses instead.
+    """
     with contextlib.ExitStack() as stack:
-        addresses = free_addresses(3 * nodes)
+        addresses = addresses or free_addresses(3 * nodes)
         members = []
         for place in range(nodes):
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-"))
             member = Broker(program, directory)
             stack.callback(member.stop)
-            member.start_member(f"n{place + 1}", addresses[2 * nodes:], addresses[place::nodes], settings)
+            own = (settings or {}) | ({"FLOTTE_CLUSTER__ADVERTISE": advertised[place]} if advertised else {})
+            member.start_member(f"n{place + 1}", advertised or addresses[2 * nodes:], addresses[place::nodes], own, wrapper)
             members.append(member)
         for member in members:
             member.wait_until(member.is_ready)
@@ -200,6 +204,11 @@ def three_with_tls(program):
         keys = {"CERT": f"{certs}/node.pem", "KEY": f"{certs}/node.key", "CA": f"{certs}/ca.pem", "NAMES": "flotte-node"}
         with three(program, {f"FLOTTE_CLUSTER__TLS__{key}": value for key, value in keys.items()}) as members:
             yield members
+
+
+def cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def free_addresses(count):

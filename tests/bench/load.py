@@ -1,8 +1,10 @@
 """Runs `flotte bench` for the measurements, and collects the faults that it reports."""
 
+import argparse
 import contextlib
 import json
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -148,6 +150,12 @@ def ratio(title, unit, values, most=None, goal=None):
 def cpu_ratio(title, reports, step="deliver", most=None, goal=None):
     """The CPU time for an operation at the first broker, divided by that at the second."""
     return ratio(title, "CPU ratio", [report["steps"][step]["cpu_us_each"] for report in reports], most, goal)
+
+
+def program(given: str) -> str:
+    if (found := shutil.which(given)) is None:
+        raise argparse.ArgumentTypeError(f"there is no program {given}")
+    return str(Path(found).absolute())
 
 
 def require_disk() -> None:
