@@ -573,6 +573,9 @@ pub struct SpillRule {
     /// What the disk limit leaves, in MiB. The window of a client loads no more than that, because snapshots hold loaded copies.
     #[prost(uint32, tag = "5")]
     pub free_mib: u32,
+    /// A session loads no chunk once its head takes this much memory, in KiB.
+    #[prost(uint32, tag = "6")]
+    pub head_kib: u32,
 }
 /// In a snapshot, it stands between the copies of its queue.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -275,6 +275,9 @@ fn fill(queue: &Queue<'_>) -> (f64, BacklogLimit) {
 fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
     let (fill, own) = fill(queue);
     let budget = pressures.iter().find_map(|budget| budget.tight);
+    // Another node may cut the queue before its notice arrives.
+    let is_unlimited = messages_max(queue).is_none() && own == BacklogLimit::Messages;
+    let budget = budget.or(is_unlimited.then_some(BacklogLimit::Memory));
     budget.filter(|_| fill < 0.9).unwrap_or(own)
 }
 

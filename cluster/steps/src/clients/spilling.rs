@@ -29,16 +29,16 @@ pub fn spill_rule(long_copies: u32, limits: Limits, held: BacklogSum) -> SpillRu
     } else {
         long_copies
     };
+    let free_bytes = (limits.memory_bytes / 8 * 7).saturating_sub(held.memory_bytes);
     let clamped = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     SpillRule {
         chunk_copies,
         begin_copies,
         disk_percent: clamped(limits.disk_bytes / (limits.memory_bytes / 100).max(1)),
         free_mib: clamped(limits.disk_bytes.saturating_sub(held.disk_bytes) >> 20),
-        passed_max: clamped(
-            ((limits.memory_bytes / 8 * 7).saturating_sub(held.memory_bytes) / PASSED_BYTES)
-                .max(PASSED_MIN),
-        ),
+        passed_max: clamped((free_bytes / PASSED_BYTES).max(PASSED_MIN)),
+        // A window of long topics or properties must not cause a cut for memory.
+        head_kib: clamped((free_bytes / 4) >> 10),
     }
 }
 

@@ -89,6 +89,7 @@ impl Process {
                 disk_percent: 10_000,
                 passed_max: 64,
                 free_mib: 0,
+                head_kib: 0,
             };
             draft.spill((term % 4 != 3).then_some(rule), level);
             // The entry of a node that only believes that it leads is never applied.

@@ -22,9 +22,7 @@ use super::{Session, Sessions};
 const WINDOW_BYTES_MIN: u64 = 8 << 20;
 /// A sink's lane, or a shared queue with a connected member, loads no more once its head has this many unsent bytes.
 pub(super) const AHEAD_BYTES_MAX: u64 = 2 << 20;
-/// A window of long topics or properties must not cause a cut for memory. So a head loads no more once it takes a quarter of the free
-/// memory, which `passed_max` gives in units of 256 bytes.
-const HEAD_BYTES_PER_PASSED: u64 = 64;
+/// The head of a session may always take this much memory.
 const HEAD_MEMORY_MIN: u64 = 512 << 10;
 /// With less room on the disk, expired copies also leave the chunks of connected clients.
 const FREE_MIB_MIN: u32 = 64;
@@ -95,11 +93,7 @@ impl Sessions {
 impl Session {
     /// Tells whether a round would change the queue.
     pub(super) fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
-        self.queue.is_long(rule)
-            && self
-                .queue
-                .next_step(self.demand(rule), rule, now_ms)
-                .is_some()
+        self.queue.has_step(|| self.demand(rule), rule, now_ms)
     }
 
     fn demand(&self, rule: SpillRule) -> Demand {
@@ -138,7 +132,7 @@ impl Session {
             size,
             protected_end,
             may_load: self.queue.head_resident_bytes()
-                < HEAD_MEMORY_MIN.max(u64::from(rule.passed_max) * HEAD_BYTES_PER_PASSED),
+                < HEAD_MEMORY_MIN.max(u64::from(rule.head_kib) << 10),
             may_expire,
         }
     }

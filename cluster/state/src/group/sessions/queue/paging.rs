@@ -64,6 +64,10 @@ impl Queue {
                     .reaches(Size::limit(rule.chunk_copies.into()))
     }
 
+    pub fn has_step(&self, demand: impl FnOnce() -> Demand, rule: SpillRule, now_ms: u64) -> bool {
+        self.is_long(rule) && self.next_step(demand(), rule, now_ms).is_some()
+    }
+
     pub fn next_step(&self, demand: Demand, rule: SpillRule, now_ms: u64) -> Option<Step> {
         let Some(cold) = &self.cold else {
             let needed = self.needed(demand)?;

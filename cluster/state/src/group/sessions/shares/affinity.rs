@@ -92,18 +92,16 @@ impl Share {
         let drops_oldest = limits.overflow() == Overflow::DropOld && bytes <= limits.bytes;
         while drops_oldest
             && self.queue.is_full_for(bytes, &limits)
-            && self.drop_passed(context.counts)
-        {}
+            && let Some(sequence) = self.first_passed()
+        {
+            self.drop_waiting(sequence, context.counts);
+        }
     }
 
-    /// Drops the oldest message that waits for its member. Returns `false` if there is none.
-    pub fn drop_passed(&mut self, counts: &mut Counts) -> bool {
-        let Some(sequence) = self.first_passed() else {
-            return false;
-        };
+    /// Drops a message that waits for particular members, to make space.
+    pub fn drop_waiting(&mut self, sequence: u64, counts: &mut Counts) {
         self.done(sequence, Fate::Refused, counts);
         self.queue.count_overflow(counts);
-        true
     }
 
     pub fn first_passed(&self) -> Option<u64> {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use flotte_proto::{Fate, Overflow, Publication};
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_proto::{Fate, Overflow, Publication, QueueLimits};
 
 use super::super::counts::Dropped;
 use super::super::enqueuing::qos0_limits;
@@ -55,7 +56,12 @@ impl Share {
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
         let limits = self.limits_within(context.ceiling);
         self.make_space_among_passed(bytes, limits, context);
-        self.drop_refused(bytes, context);
+        let binding = if context.level >= FeatureLevel::CHUNKS {
+            limits
+        } else {
+            self.limits
+        };
+        self.drop_refused(bytes, binding, context);
         // Assigned messages stay. The others may be dropped to free space.
         let is_in = self.queue.push(
             copy,
@@ -74,7 +80,7 @@ impl Share {
     }
 
     /// Applies expiry and limits to the oldest refused messages, before a message of this size is added.
-    fn drop_refused(&mut self, bytes: u64, context: &mut ShareContext<'_>) {
+    fn drop_refused(&mut self, bytes: u64, limits: QueueLimits, context: &mut ShareContext<'_>) {
         let drops_oldest =
             self.limits.overflow() == Overflow::DropOld && bytes <= self.limits.bytes;
         while let Some(sequence) = self.returned.first_refused() {
@@ -84,11 +90,10 @@ impl Share {
                 .is_some_and(|one| one.is_expired(context.now_ms))
             {
                 self.done(sequence, Fate::Expired, context.counts);
-            } else if drops_oldest && self.queue.is_full_for(bytes, &self.limits)
+            } else if drops_oldest && self.queue.is_full_for(bytes, &limits)
                 || passed > u64::from(self.limits.messages) + PASSED_MAX
             {
-                self.done(sequence, Fate::Refused, context.counts);
-                self.queue.count_overflow(context.counts);
+                self.drop_waiting(sequence, context.counts);
             } else {
                 return;
             }

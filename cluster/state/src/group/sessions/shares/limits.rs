@@ -1,6 +1,6 @@
 //! Lets the rules and the ceiling of the group reach the queues of shared subscriptions.
 
-use flotte_proto::{Measure, Overflow, QueueLimits};
+use flotte_proto::{Measure, Overflow, QueueLimits, SpillRule};
 
 use super::Shares;
 use super::share::Share;
@@ -12,6 +12,16 @@ impl Share {
     /// The limits for the next message.
     pub(super) fn limits_within(&self, ceiling: Ceiling) -> QueueLimits {
         ceiling.narrow(self.limits, &self.queue, || self.is_read())
+    }
+
+    /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
+    fn first_held(&self, rule: SpillRule) -> Option<u64> {
+        let refused = || {
+            self.returned
+                .first_refused()
+                .filter(|_| rule.passed_max > 0)
+        };
+        self.first_passed().or_else(refused)
     }
 
     pub(super) fn is_read(&self) -> bool {
@@ -32,8 +42,8 @@ impl Shares {
         &self,
     ) -> impl Iterator<Item = (&str, Candidate<'_>)> {
         self.all.values().map(|share| {
-            let has_waiting =
-                share.queue.sent_end() < share.queue.end() || share.first_passed().is_some();
+            let has_waiting = share.queue.sent_end() < share.queue.end()
+                || share.first_held(self.spill_rule).is_some();
             let candidate = Candidate {
                 queue: &share.queue,
                 yields: has_waiting && share.limits.overflow() == Overflow::DropOld,
@@ -55,10 +65,10 @@ impl Shares {
         };
         let spares_head = share.queue.has_chunks() && cut.measure == Measure::Resident;
         while (!spares_head || share.queue.head_excess() > 0)
-            && share.first_passed().is_some()
+            && let Some(sequence) = share.first_held(self.spill_rule)
             && cut.takes_one(&share.queue)
         {
-            share.drop_passed(counts);
+            share.drop_waiting(sequence, counts);
         }
         share.queue.trim(cut, share.queue.sent_end(), counts);
         share.close_gaps(&mut self.moves);

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use flotte_proto::SpillRule;
+use flotte_proto::{Overflow, SpillRule};
 
 use super::share::Share;
+use super::stalls::hangs;
 use super::{Apply, Shares};
 use crate::group::sessions::paging::AHEAD_BYTES_MAX;
 use crate::group::sessions::queue::{Demand, Queue};
@@ -19,7 +20,10 @@ impl Shares {
         step: impl FnOnce(&mut Queue, Demand, &mut PayloadFiles, &mut Counts) -> R,
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
-        let (demand, head_end) = (share.demand(self.spill_rule), share.queue.head_end());
+        let (demand, head_end) = (
+            share.demand(self.spill_rule, apply.now_ms),
+            share.queue.head_end(),
+        );
         self.files.lanes = share.lanes();
         let result = step(&mut share.queue, demand, &mut self.files, apply.counts);
         if share.queue.head_end() > head_end {
@@ -39,21 +43,18 @@ impl Share {
 
     /// Tells whether a round would change the queue.
     pub fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
-        self.queue.is_long(rule)
-            && self
-                .queue
-                .next_step(self.demand(rule), rule, now_ms)
-                .is_some()
+        self.queue
+            .has_step(|| self.demand(rule, now_ms), rule, now_ms)
     }
 
-    fn demand(&self, rule: SpillRule) -> Demand {
+    fn demand(&self, rule: SpillRule, now_ms: u64) -> Demand {
         let (from, mut size) = (self.queue.sent_end(), Demand::reserve(rule));
         if self.is_read() {
             size.bytes = AHEAD_BYTES_MAX;
         }
         // Otherwise the fast members would pull all messages of a slow one into memory.
         let may_load = !self.is_read()
-            || self.returned.waiting().len() <= (rule.passed_max / self.lanes().max(1)) as usize;
+            || self.awaited(now_ms) <= (rule.passed_max / self.lanes().max(1)) as usize;
         Demand {
             from,
             size,
@@ -61,5 +62,20 @@ impl Share {
             may_load,
             may_expire: true,
         }
+    }
+
+    /// The number of waiting messages for which loading may pause. Those that only offline or hung members may read could pause it
+    /// for ever. So they do not count if a shortage of memory can drop them.
+    fn awaited(&self, now_ms: u64) -> usize {
+        let waiting = self.returned.waiting().len();
+        if waiting == 0 || self.limits.overflow() != Overflow::DropOld {
+            return waiting;
+        }
+        let working = self
+            .members
+            .iter()
+            .filter(|one| one.node.is_some() && !hangs(one, now_ms));
+        let refused = working.map(|one| self.returned.refusal_count(&one.client));
+        waiting.saturating_sub(refused.min().unwrap_or(0))
     }
 }

@@ -127,6 +127,10 @@ impl Returned {
         refused.flatten().copied().collect()
     }
 
+    pub fn refusal_count(&self, client: &[u8]) -> usize {
+        self.refused.get(client).map_or(0, BTreeSet::len)
+    }
+
     pub fn forget_message(&mut self, sequence: u64) {
         self.remove(sequence);
         self.refused.retain(|_, refused| {

@@ -38,7 +38,9 @@ impl Share {
 
     /// Runs after a round of assignments. Returns whether a member has lost its place, so that another round is due.
     pub fn pass_over_stalled(&mut self, context: &ShareContext<'_>) -> bool {
-        if context.level < FeatureLevel::FLOWING_QUEUES || !self.has_affinity() {
+        if context.level < FeatureLevel::FLOWING_QUEUES
+            || !(self.has_affinity() || self.queue.has_chunks())
+        {
             return false;
         }
         for member in &mut self.members {
@@ -81,7 +83,7 @@ impl Share {
     }
 }
 
-fn hangs(member: &Member, now_ms: u64) -> bool {
+pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {
     member.full_since_ms != 0 && now_ms >= member.full_since_ms + STALL_MS
 }
 

@@ -14,6 +14,7 @@ const RULE: SpillRule = SpillRule {
     disk_percent: 0,
     passed_max: 6,
     free_mib: 0,
+    head_kib: 0,
 };
 const SHARE: &str = "$share/jobs/a/#";
 const ALL: PageSize = PageSize::new(usize::MAX, u64::MAX);
@@ -175,6 +176,10 @@ impl Rig {
     }
 
     fn member(&mut self, client: &'static str, epoch: u64) {
+        self.member_by(ShareStrategy::WaitByTopic, client, epoch);
+    }
+
+    fn member_by(&mut self, strategy: ShareStrategy, client: &'static str, epoch: u64) {
         let join = JoinShare {
             share: SHARE.into(),
             client: client.into(),
@@ -184,7 +189,7 @@ impl Rig {
             durable: true,
             counts_open: true,
             limits: Some(roomy()),
-            strategy: ShareStrategy::WaitByTopic.into(),
+            strategy: strategy.into(),
             ..JoinShare::default()
         };
         self.run(A, Command::JoinShare(join));
@@ -212,6 +217,10 @@ impl Rig {
 
     /// Lets a member work until it gets nothing more.
     fn work(&mut self, client: &'static str) -> Vec<u32> {
+        self.work_on(client, |_| true)
+    }
+
+    fn work_on(&mut self, client: &'static str, may_read: fn(u32) -> bool) -> Vec<u32> {
         let mut done = Vec::new();
         while let Some(job) = self
             .state
@@ -220,12 +229,17 @@ impl Rig {
             .page(SHARE.as_bytes(), client.as_bytes(), 2, 0, ALL)
             .first()
         {
-            done.push(number_of(job));
+            let mut run = delivered(job.sequence);
+            if may_read(number_of(job)) {
+                done.push(number_of(job));
+            } else {
+                run.set_fate(Fate::Refused);
+            }
             let sessions = vec![SettledSession {
                 client: client.into(),
                 epoch: 2,
                 share: SHARE.into(),
-                runs: vec![delivered(job.sequence)],
+                runs: vec![run],
                 ..SettledSession::default()
             }];
             self.run(A, Command::Settle(Settle { sessions }));
@@ -410,6 +424,51 @@ fn a_hung_member_pulls_no_backlog_into_memory_and_loses_its_topics() {
     done.extend(rig.work("fast"));
     done.sort_unstable();
     assert!(done.into_iter().eq(3..200));
+}
+
+#[test]
+fn jobs_that_only_an_offline_or_hung_member_may_read_do_not_block_the_others() {
+    for strategy in [ShareStrategy::InTurn, ShareStrategy::WaitByTopic] {
+        for is_hung in [false, true] {
+            let mut rig = spilling().with_jobs(200);
+            rig.member_by(strategy, "even", 2);
+            if is_hung {
+                rig.member_by(strategy, "fast", 2);
+            }
+            let mut done = rig.work_on("even", |number| number % 2 == 0);
+            assert_eq!(
+                done.len() < 30,
+                is_hung,
+                "only a connected member is waited for"
+            );
+            rig.now_ms += 11_000;
+            rig.sweep();
+            done.extend(rig.work_on("even", |number| number % 2 == 0));
+            assert!(done.len() >= 97, "{strategy:?}: {done:?}");
+            if !is_hung {
+                rig.member_by(strategy, "fast", 2);
+            }
+            done.extend(rig.work("fast"));
+            done.sort_unstable();
+            assert!(done.into_iter().eq(0..200));
+        }
+    }
+}
+
+#[test]
+fn a_shortage_of_memory_drops_refused_jobs_and_no_new_ones() {
+    let mut rig = spilling().with_jobs(200);
+    rig.member_by(ShareStrategy::InTurn, "even", 2);
+    rig.work_on("even", |number| number % 2 == 0);
+    rig.cut(Measure::Resident, 2_000);
+    assert!((1..50).contains(&rig.state.backlog().copies));
+    for number in 200..240 {
+        rig.enqueue(Enqueue {
+            share: SHARE.into(),
+            ..numbered(number, 100, None)
+        });
+    }
+    assert_eq!(rig.work("even")[..3], [200, 201, 202]);
 }
 
 #[test]
