@@ -3580,6 +3580,9 @@ pub struct QueueRecord {
     /// Since level 8, with WAIT_STICKY: the state time at which a message was last assigned.
     #[prost(uint64, tag = "75")]
     pub assigned_ms: u64,
+    /// Since level 10: the state time since which many messages have waited for offline or hung members.
+    #[prost(uint64, tag = "95")]
+    pub stranded_since_ms: u64,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,

@@ -16,12 +16,8 @@ impl Share {
 
     /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
     fn first_held(&self, rule: SpillRule) -> Option<u64> {
-        let refused = || {
-            self.returned
-                .first_refused()
-                .filter(|_| rule.passed_max > 0)
-        };
-        self.first_passed().or_else(refused)
+        let is_held = self.has_affinity() || rule.passed_max > 0 && self.returned.has_refusals();
+        self.returned.waiting().first().copied().filter(|_| is_held)
     }
 
     pub(super) fn is_read(&self) -> bool {
@@ -63,6 +59,11 @@ impl Shares {
         let Some(share) = self.all.get_mut(text) else {
             return;
         };
+        if self.spill_rule.passed_max > 0 {
+            share
+                .queue
+                .drop_expired(cut.now_ms, share.queue.sent_end(), counts);
+        }
         let spares_head = share.queue.has_chunks() && cut.measure == Measure::Resident;
         while (!spares_head || share.queue.head_excess() > 0)
             && let Some(sequence) = share.first_held(self.spill_rule)

@@ -127,6 +127,10 @@ impl Returned {
         refused.flatten().copied().collect()
     }
 
+    pub fn has_refusals(&self) -> bool {
+        !self.refused.is_empty()
+    }
+
     pub fn refusal_count(&self, client: &[u8]) -> usize {
         self.refused.get(client).map_or(0, BTreeSet::len)
     }

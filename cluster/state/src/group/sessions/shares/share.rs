@@ -52,6 +52,8 @@ pub(super) struct Share {
     pub turn: usize,
     /// With `WaitSticky`, the state time at which a message was last assigned.
     pub assigned_ms: u64,
+    /// The state time since which many messages have been stranded, or 0: see `paging`.
+    pub stranded_since_ms: u64,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -109,6 +111,7 @@ impl Share {
             strategy: ShareStrategy::InTurn,
             turn: 0,
             assigned_ms: 0,
+            stranded_since_ms: 0,
             keys: OutboxKeys::default(),
             version,
             lane: None,

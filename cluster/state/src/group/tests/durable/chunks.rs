@@ -436,14 +436,14 @@ fn jobs_that_only_an_offline_or_hung_member_may_read_do_not_block_the_others() {
                 rig.member_by(strategy, "fast", 2);
             }
             let mut done = rig.work_on("even", |number| number % 2 == 0);
-            assert_eq!(
-                done.len() < 30,
-                is_hung,
-                "only a connected member is waited for"
-            );
-            rig.now_ms += 11_000;
-            rig.sweep();
-            done.extend(rig.work_on("even", |number| number % 2 == 0));
+            for pause_ms in [11_000, 45_000, 16_000] {
+                assert!(done.len() < 30, "the member may return");
+                rig.now_ms += pause_ms;
+                rig.state = rig.restored();
+                rig.run(A, Command::DropExpired(DropExpired::default()));
+                rig.sweep();
+                done.extend(rig.work_on("even", |number| number % 2 == 0));
+            }
             assert!(done.len() >= 97, "{strategy:?}: {done:?}");
             if !is_hung {
                 rig.member_by(strategy, "fast", 2);
@@ -459,6 +459,9 @@ fn jobs_that_only_an_offline_or_hung_member_may_read_do_not_block_the_others() {
 fn a_shortage_of_memory_drops_refused_jobs_and_no_new_ones() {
     let mut rig = spilling().with_jobs(200);
     rig.member_by(ShareStrategy::InTurn, "even", 2);
+    rig.work_on("even", |number| number % 2 == 0);
+    rig.now_ms += 60_000;
+    rig.sweep();
     rig.work_on("even", |number| number % 2 == 0);
     rig.cut(Measure::Resident, 2_000);
     assert!((1..50).contains(&rig.state.backlog().copies));
