@@ -6,12 +6,15 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotte_cluster_base::descriptors::retry_on_shortage;
 
 /// A new segment is filled with zeroes in chunks of this size. Newer kernels cache a file in units as large as its first writes,
 /// and each later append makes a whole unit dirty.
 const ZERO_CHUNK: usize = 4 * 1024;
+/// The zeroes are synced in pieces of this size. Commits would wait behind one sync of a whole segment, at all replicas at once.
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// One directory of files.
 pub(super) trait Disk: Send + Sync {
@@ -34,8 +37,8 @@ pub(super) trait DiskFile: Send + Sync {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes a prefix of `buf`, at least one byte. Returns the number of bytes written.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize>;
-    /// Gives the file `len` bytes of real blocks.
-    fn allocate(&self, len: u64) -> io::Result<()>;
+    /// Gives the file `len` bytes of real blocks. While `is_awaited` is not set, it leaves the disk to others in between.
+    fn allocate(&self, len: u64, is_awaited: &AtomicBool) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn sync_data(&self) -> io::Result<()>;
     /// Makes the next reads of the first bytes come from the disk.
@@ -120,7 +123,7 @@ impl DiskFile for File {
 
     /// Writes zeroes instead of calling `fallocate`, which only reserves blocks. The first write must convert such blocks, so
     /// every fdatasync would also commit the file system's own journal.
-    fn allocate(&self, len: u64) -> io::Result<()> {
+    fn allocate(&self, len: u64, is_awaited: &AtomicBool) -> io::Result<()> {
         let zeroes = vec![0; ZERO_CHUNK];
         let mut offset = 0;
         while offset < len {
@@ -128,6 +131,9 @@ impl DiskFile for File {
                 usize::try_from(len - offset).map_or(ZERO_CHUNK, |left| left.min(ZERO_CHUNK));
             write_all_at(self, &zeroes[..piece], offset).map_err(|(_, error)| error)?;
             offset += piece as u64;
+            if offset % SYNC_BYTES == 0 && !is_awaited.load(Ordering::Relaxed) {
+                self.sync_data()?;
+            }
         }
         self.sync_all()
     }

@@ -69,6 +69,9 @@ impl Writer {
     /// Updates the number of bytes available for entries. Also requests the spare segment again if it is missing.
     pub(super) fn note_capacity(&mut self) {
         self.spares.prepare(self.active.number + 1);
+        if self.end > self.active.len / 2 {
+            self.spares.hurry();
+        }
         let left = |len: u64, end| len.saturating_sub(spare::reserve(len) + end);
         let next = left(self.spares.prepared(), 0);
         let capacity = left(self.active.len, self.end) + next;

@@ -5,7 +5,7 @@
 //! directory. So a named segment with a bad header is corrupt, not merely new.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
@@ -72,6 +72,8 @@ pub(super) struct SegmentAllocator {
     failed: Option<JournalError>,
     /// A suspect file was removed instead of recycled. The next one may take its space, however little is free.
     has_credit: bool,
+    /// The writer needs the next segment now or soon.
+    is_awaited: Arc<AtomicBool>,
     pub(super) files: Arc<FileRange>,
 }
 
@@ -90,6 +92,7 @@ impl SegmentAllocator {
             bounds,
             failed: None,
             has_credit: false,
+            is_awaited: Arc::new(true.into()),
             files: Arc::default(),
         }
     }
@@ -183,7 +186,7 @@ impl SegmentAllocator {
             Err(error) if is_full(&error) => return Err(full),
             other => other.map_err(dead)?,
         };
-        match file.allocate(len) {
+        match file.allocate(len, &self.is_awaited) {
             Ok(()) => Ok(file),
             Err(error) if is_full(&error) => {
                 drop(file);
@@ -265,6 +268,7 @@ pub(super) struct Spares {
     worker: AllocatorThread,
     /// A segment was requested but not fetched yet.
     asked: bool,
+    is_awaited: Arc<AtomicBool>,
     ready: Option<Segment>,
     /// A fatal error: no more segments can be prepared.
     failed: Option<JournalError>,
@@ -273,6 +277,7 @@ pub(super) struct Spares {
 impl Spares {
     pub(super) fn new(allocator: SegmentAllocator) -> Self {
         Self {
+            is_awaited: Arc::clone(&allocator.is_awaited),
             worker: AllocatorThread::Here(allocator),
             asked: false,
             ready: None,
@@ -318,8 +323,14 @@ impl Spares {
             && !self.asked
             && let AllocatorThread::Thread { tasks, .. } = &self.worker
         {
+            self.is_awaited.store(false, Ordering::Relaxed);
             self.asked = tasks.send(Task::Make(number)).is_ok();
         }
+    }
+
+    /// Lets the requested segment take the whole disk.
+    pub(super) fn hurry(&self) {
+        self.is_awaited.store(true, Ordering::Relaxed);
     }
 
     /// Waits until the segment with this number is ready to be taken.
@@ -343,6 +354,7 @@ impl Spares {
     fn fetch(&mut self, number: u64) -> Result<Segment, JournalError> {
         self.prepare(number);
         self.asked = false;
+        self.hurry();
         match &mut self.worker {
             AllocatorThread::Here(allocator) => allocator.make(number),
             AllocatorThread::Thread { made, .. } => made.recv().unwrap_or_else(|_| Err(closed())),
@@ -392,6 +404,7 @@ impl Drop for Spares {
             handle,
         } = std::mem::replace(&mut self.worker, AllocatorThread::Closed)
         {
+            self.hurry();
             drop(tasks);
             drop(made);
             if handle.join().is_err() {

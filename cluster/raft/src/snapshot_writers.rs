@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 
 /// A file is synced whenever it has grown by this much. One large sync would delay the journal, which uses the same disk.
-const SYNC_BYTES: u64 = 8 << 20;
+const SYNC_BYTES: u64 = 2 << 20;
 
 /// Tells whether a file that grew from `before` to `after` bytes is due for a sync. See [`SYNC_BYTES`].
 pub fn passes_sync(before: u64, after: u64) -> bool {

@@ -474,7 +474,7 @@ impl DiskFile for SimFile {
         State::done(alive).map(|()| len)
     }
 
-    fn allocate(&self, len: u64) -> io::Result<()> {
+    fn allocate(&self, len: u64, _: &std::sync::atomic::AtomicBool) -> io::Result<()> {
         let free = self.disk.free_bytes()?;
         let zeroes = vec![0; len.min(free) as usize];
         self.write_at(&zeroes, 0)?;
