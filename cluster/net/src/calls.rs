@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use flotte_proto::Envelope;
 use flotte_proto::envelope::Body;
+use flotte_proto::{ControlFrame, Envelope};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
 
+use super::network::{Shared, chain};
 use super::outbox::{Outbox, PushError};
 use super::{CallError, PeerIdentity, Priority, UNKNOWN_REQUEST};
 
@@ -68,15 +71,15 @@ impl Session {
         }
     }
 
-    /// Queues a request. Requests of one task go out in the order of these calls.
+    /// Numbers a request, and queues it. Requests of one task go out in the order of these calls.
     pub async fn send(
         self: &Arc<Self>,
-        body: Body,
+        mut envelope: Box<Envelope>,
         priority: Priority,
     ) -> Result<Answer, CallError> {
         self.asked.store(true, Ordering::Relaxed);
         let _bulk = match priority {
-            Priority::Bulk => self.bulk_permit(body.encoded_len()).await?,
+            Priority::Bulk => self.bulk_permit(envelope.encoded_len()).await?,
             Priority::Now | Priority::MayWait => None,
         };
         let permit = Arc::clone(&self.permits)
@@ -96,16 +99,23 @@ impl Session {
             receiver,
             _permit: permit,
         };
-        let envelope = Envelope {
-            call,
-            body: Some(body),
-            may_wait: priority != Priority::Now,
-        };
+        envelope.call = call;
         match self.outbox.push(envelope).await {
             Ok(()) => Ok(answer),
             Err(PushError::Closed) => Err(CallError::Unreachable),
             Err(error @ PushError::TooLarge { .. }) => Err(CallError::Remote(error.to_string())),
         }
+    }
+
+    /// See [`Network::notify`](super::Network::notify). No call has the number 0, so the response of an older version finds none.
+    pub fn notify(&self, body: Body, priority: Priority) -> bool {
+        let mut envelope = priority.envelope(0, body);
+        envelope.is_notice = true;
+        self.try_push(envelope)
+    }
+
+    fn try_push(&self, envelope: Box<Envelope>) -> bool {
+        tokio::task::unconstrained(self.outbox.push(envelope)).now_or_never() == Some(Ok(()))
     }
 
     async fn bulk_permit(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CallError> {
@@ -114,6 +124,24 @@ impl Session {
         }
         let permit = Arc::clone(&self.bulk).acquire_many_owned(bytes.min(BULK_BYTES_MAX) as u32);
         permit.await.map(Some).map_err(|_| CallError::Unreachable)
+    }
+
+    /// Passes responses to their callers. Returns why the stream has ended.
+    pub(super) async fn read_answers(
+        &self,
+        shared: &Shared,
+        mut answers: Streaming<ControlFrame>,
+    ) -> String {
+        loop {
+            match answers.message().await {
+                Ok(Some(frame)) => {
+                    shared.journal_ends.handle_frame(&self.peer, frame.synced);
+                    self.answered_all(frame.envelopes);
+                }
+                Ok(None) => return "the peer ended the stream".to_owned(),
+                Err(status) => return chain(&status),
+            }
+        }
     }
 
     /// Passes the responses of one frame to their callers.
@@ -139,18 +167,20 @@ impl Session {
     /// Sends an empty envelope, which every version answers at once. If the queue is full, a response to any request will do.
     pub fn ping(&self) {
         self.heard.store(false, Ordering::Relaxed);
-        let push = tokio::task::unconstrained(self.outbox.push(Envelope::default()));
-        let _ = push.now_or_never();
+        self.try_push(Box::default());
     }
 
     /// Tells whether the peer answers now. The caller must apply a timeout.
     pub async fn is_alive(self: &Arc<Self>) -> bool {
         // Every version rejects this at once, because it is no request.
         let call = async {
-            self.send(Body::Error(String::new()), Priority::Now)
-                .await?
-                .wait()
-                .await
+            self.send(
+                Priority::Now.envelope(0, Body::Error(String::new())),
+                Priority::Now,
+            )
+            .await?
+            .wait()
+            .await
         };
         call.await != Err(CallError::Unreachable)
     }
@@ -236,7 +266,10 @@ mod tests {
         ));
         let send = |bytes, priority| {
             session
-                .send(Body::Error("x".repeat(bytes)), priority)
+                .send(
+                    Priority::envelope(priority, 0, Body::Error("x".repeat(bytes))),
+                    priority,
+                )
                 .boxed()
         };
         let first = send(2 * BULK_BYTES_MAX, Priority::Bulk).await.unwrap();

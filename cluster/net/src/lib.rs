@@ -39,7 +39,7 @@ pub use disk_copies::JournalEnds;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::tls::Tls;
 use flotte_proto::envelope::Body;
-use flotte_proto::{Hello, ProbeRequest, ProbeResponse};
+use flotte_proto::{Envelope, Hello, ProbeRequest, ProbeResponse};
 use futures::future::BoxFuture;
 pub use identity::{Claims, Identity, PROTOCOL, PeerIdentity, check};
 pub use last_ips::{LastIps, address_without_dns};
@@ -134,10 +134,21 @@ pub enum Priority {
     Bulk,
 }
 
+impl Priority {
+    fn envelope(self, call: u64, body: Body) -> Box<Envelope> {
+        Box::new(Envelope {
+            call,
+            body: Some(body),
+            may_wait: self != Self::Now,
+            is_notice: false,
+        })
+    }
+}
+
 /// Handles the requests of peers.
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. It is called in the order of arrival on a stream and must not block. The returned futures run
-    /// concurrently, so work that depends on the order must be done before this method returns.
+    /// concurrently, so work that depends on the order must be done before this method returns. For a notice, only that work runs.
     fn handle(&self, from: &PeerIdentity, request: Body) -> BoxFuture<'static, Body>;
 
     /// Decides whether to accept a peer whose protocol, id and cluster have been checked. The error is sent to the peer. Called

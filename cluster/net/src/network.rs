@@ -259,24 +259,39 @@ impl Network {
         limit: Duration,
     ) -> Result<Body, CallError> {
         let session = self.session_of(to)?;
-        let call = async move { session.send(request, Priority::Now).await?.wait().await };
+        let call = async move {
+            session
+                .send(Priority::Now.envelope(0, request), Priority::Now)
+                .await?
+                .wait()
+                .await
+        };
         timeout(limit, call)
             .await
             .unwrap_or(Err(CallError::Timeout))
     }
 
     /// Sends a request without waiting for the response. Requests from one task to one peer are sent in call order.
-    pub async fn send(
+    pub fn send(
         &self,
         to: NodeId,
         request: Body,
         limit: Duration,
         priority: Priority,
-    ) -> Result<Answer, CallError> {
-        let session = self.session_of(to)?;
-        timeout(limit, session.send(request, priority))
-            .await
-            .unwrap_or(Err(CallError::Timeout))
+    ) -> impl Future<Output = Result<Answer, CallError>> + use<> {
+        let (session, envelope) = (self.session_of(to), priority.envelope(0, request));
+        async move {
+            timeout(limit, session?.send(envelope, priority))
+                .await
+                .unwrap_or(Err(CallError::Timeout))
+        }
+    }
+
+    /// Sends a *notice*: a request that gets no response, and may be lost. It keeps its order among the other requests. Returns `false`
+    /// if it cannot be queued at once.
+    pub fn notify(&self, to: NodeId, request: Body, priority: Priority) -> bool {
+        self.session_of(to)
+            .is_ok_and(|session| session.notify(request, priority))
     }
 
     /// Asks the node at `host:port` for its identity.

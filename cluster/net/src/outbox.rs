@@ -50,7 +50,7 @@ pub struct Outbox {
 
 #[derive(Debug)]
 struct Queued {
-    envelope: Envelope,
+    envelope: Box<Envelope>,
     size: usize,
     /// Gives the bytes back when the envelope leaves the queue.
     _permit: OwnedSemaphorePermit,
@@ -112,8 +112,9 @@ pub fn channel(limits: OutboxLimits, synced: Arc<AtomicU64>) -> (Outbox, Frames)
 }
 
 impl Outbox {
-    /// Puts an envelope in the queue, once there is capacity for it. Callers are served in order.
-    pub async fn push(&self, envelope: Envelope) -> Result<(), PushError> {
+    /// Puts an envelope in the queue, once there is capacity for it. Callers are served in order. The envelope is boxed,
+    /// because each future on its way would hold a copy.
+    pub async fn push(&self, envelope: Box<Envelope>) -> Result<(), PushError> {
         let size = envelope.encoded_len();
         if size > self.limits.envelope_bytes_max {
             return Err(PushError::TooLarge {
@@ -161,7 +162,7 @@ impl Frames {
             self.held.push(next);
         }
         self.held_bytes = 0;
-        let envelopes: Vec<Envelope> = self.held.drain(..).map(|queued| queued.envelope).collect();
+        let envelopes: Vec<Envelope> = self.held.drain(..).map(|queued| *queued.envelope).collect();
         if envelopes.is_empty() {
             return None;
         }
@@ -214,12 +215,12 @@ mod tests {
         envelope_bytes_max: 200,
     };
 
-    fn envelope(call: u64, size: usize) -> Envelope {
-        Envelope {
+    fn envelope(call: u64, size: usize) -> Box<Envelope> {
+        Box::new(Envelope {
             call,
             body: Some(Body::Error("x".repeat(size))),
             ..Envelope::default()
-        }
+        })
     }
 
     #[tokio::test]
@@ -236,11 +237,11 @@ mod tests {
         assert!(frames.next().await.is_none());
     }
 
-    fn deferrable(call: u64) -> Envelope {
-        Envelope {
+    fn deferrable(call: u64) -> Box<Envelope> {
+        Box::new(Envelope {
             may_wait: true,
-            ..envelope(call, 5)
-        }
+            ..*envelope(call, 5)
+        })
     }
 
     #[tokio::test]

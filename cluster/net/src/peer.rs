@@ -32,7 +32,7 @@ use super::calls::Session;
 use super::last_ips::with_ip;
 use super::network::{Shared, chain};
 use super::pings::{LinkCount, Pinger, until_silent};
-use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, identity};
+use super::{CallError, Claims, NO_MEMBER_YET, NodeId, PeerIdentity, Priority, identity};
 
 /// How long the name of a peer gets before its last IP address is tried. A former address often gives no answer at all.
 const NAME_PATIENCE: Duration = Duration::from_millis(300);
@@ -301,11 +301,7 @@ impl Peer {
         let channel = channel.map_err(Failure::Unreachable)?;
         let ours = shared.identity.hello_to(self.id);
         let (queue, frames) = shared.outbox();
-        let hello = Envelope {
-            call: 0,
-            body: Some(Body::Hello(ours.clone())),
-            ..Envelope::default()
-        };
+        let hello = Priority::Now.envelope(0, Body::Hello(ours.clone()));
         queue
             .push(hello)
             .await
@@ -340,7 +336,7 @@ impl Peer {
     ) -> Retry {
         let Established {
             session,
-            mut answers,
+            answers,
             first,
             pinger,
         } = established;
@@ -368,28 +364,21 @@ impl Peer {
             .take_if(|(incarnation, _)| *incarnation == peer.incarnation);
         self.set_state(shared, State::Up(Arc::clone(&session)));
         session.answered_all(first);
+        let mut reading = pin!(session.read_answers(shared, answers));
         let (retry, why) = loop {
-            let frame = tokio::select! {
-                frame = answers.message() => frame,
+            break tokio::select! {
+                why = &mut reading => (Retry::AfterBackoff, why),
                 () = &mut stays, if !is_logged => {
                     is_logged = true;
                     connected();
                     continue;
                 }
-                () = session.closed() => break (Retry::AfterBackoff, "the stream ended".to_owned()),
-                () = &mut silent, if pinger == Pinger::Node => break (Retry::AfterBackoff, PING_TIMED_OUT.to_owned()),
-                () = session.expired() => break (Retry::Now, "the peer has a newer incarnation".to_owned()),
-                _ = claims.changed() => break (Retry::Now, "this node's identity changed".to_owned()),
-                _ = address.changed() => break (Retry::Now, "the address changed".to_owned()),
+                () = session.closed() => (Retry::AfterBackoff, "the stream ended".to_owned()),
+                () = &mut silent, if pinger == Pinger::Node => (Retry::AfterBackoff, PING_TIMED_OUT.to_owned()),
+                () = session.expired() => (Retry::Now, "the peer has a newer incarnation".to_owned()),
+                _ = claims.changed() => (Retry::Now, "this node's identity changed".to_owned()),
+                _ = address.changed() => (Retry::Now, "the address changed".to_owned()),
             };
-            match frame {
-                Ok(Some(frame)) => {
-                    shared.journal_ends.handle_frame(peer, frame.synced);
-                    session.answered_all(frame.envelopes);
-                }
-                Ok(None) => break (Retry::AfterBackoff, "the peer ended the stream".to_owned()),
-                Err(status) => break (Retry::AfterBackoff, chain(&status)),
-            }
         };
         self.set_state(shared, State::Down);
         // A deliberate reconnect is no loss.

@@ -346,12 +346,6 @@ impl Inbound {
         loop {
             let frame = tokio::select! {
                 frame = requests.message() => frame,
-                Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
-                    if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(%error, "the handler of a peer's request panicked");
-                    }
-                    continue;
-                }
                 _ = claims.changed() => {
                     if let Err(why) = admit(&self.shared, &self.theirs) {
                         tracing::warn!(peer = self.peer.name, reason = why, "refused a peer");
@@ -365,6 +359,7 @@ impl Inbound {
             };
             match frame {
                 Ok(Some(frame)) => {
+                    self.reap();
                     registration.judge();
                     self.shared
                         .journal_ends
@@ -378,6 +373,17 @@ impl Inbound {
                     tracing::debug!(peer = %self.peer.node_id, error = chain(&status), "stream of a peer broke");
                     break;
                 }
+            }
+        }
+    }
+
+    /// Frees the tasks that have ended. Waiting for them would wake the stream's task once more for each request.
+    fn reap(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next() {
+            if let Err(error) = ended
+                && error.is_panic()
+            {
+                tracing::error!(%error, "the handler of a peer's request panicked");
             }
         }
     }
@@ -397,6 +403,9 @@ impl Inbound {
                     .await;
             }
         };
+        if envelope.is_notice {
+            return drop(self.shared.handler.handle(&self.peer, request));
+        }
         let permits = match request {
             Body::RaftRequest(_) => &self.raft_permits,
             Body::RenewRequest(_) => &self.renewal_permits,
@@ -410,31 +419,22 @@ impl Inbound {
         let answering = self.shared.handler.handle(&self.peer, request);
         let queue = self.queue.clone();
         self.tasks.spawn(async move {
-            let body = answering.await;
-            answer(&queue, call, body, priority).await;
+            let envelope = priority.envelope(call, answering.await);
+            answer(&queue, envelope).await;
             drop(permit);
         });
     }
 
-    async fn answer(&self, call: u64, body: Body) {
-        answer(&self.queue, call, body, Priority::Now).await;
+    fn answer(&self, call: u64, body: Body) -> impl Future<Output = ()> {
+        answer(&self.queue, Priority::Now.envelope(call, body))
     }
 }
 
-async fn answer(queue: &Outbox, call: u64, body: Body, priority: Priority) {
-    let envelope = Envelope {
-        call,
-        body: Some(body),
-        may_wait: priority == Priority::MayWait,
-    };
+async fn answer(queue: &Outbox, envelope: Box<Envelope>) {
+    let call = envelope.call;
     if let Err(error @ PushError::TooLarge { .. }) = queue.push(envelope).await {
-        let body = Some(Body::Error(error.to_string()));
+        let error = Priority::Now.envelope(call, Body::Error(error.to_string()));
         // The stream may have ended meanwhile; then nobody waits for the answer.
-        let error = Envelope {
-            call,
-            body,
-            ..Envelope::default()
-        };
         let _ = queue.push(error).await;
     }
 }

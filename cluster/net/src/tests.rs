@@ -251,6 +251,30 @@ async fn requests_are_handed_over_in_the_order_they_were_sent() {
 }
 
 #[tokio::test]
+async fn a_notice_keeps_its_place_among_the_requests() {
+    let (a, b) = (
+        TestNode::start(1, 7, 1).await,
+        TestNode::start(2, 7, 1).await,
+    );
+    let request = |group| {
+        Body::RaftRequest(RaftRequest {
+            group,
+            ..RaftRequest::default()
+        })
+    };
+    assert!(!a.network.notify(b.id, request(0), Priority::Bulk));
+    a.knows(&b);
+    connected(&a, &b).await;
+    a.network
+        .send(b.id, request(1), LIMIT, Priority::Bulk)
+        .await
+        .unwrap();
+    assert!(a.network.notify(b.id, request(2), Priority::Bulk));
+    a.network.call(b.id, request(3), LIMIT).await.unwrap();
+    assert_eq!(*b.handler.arrived.lock(), [1, 2, 3]);
+}
+
+#[tokio::test]
 async fn a_slow_request_holds_up_no_other() {
     let (a, b) = (
         TestNode::start(1, 7, 1).await,

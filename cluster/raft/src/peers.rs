@@ -142,6 +142,18 @@ impl Client {
         term_reuse::stored_crc(&self.peers.log, id)
     }
 
+    /// Sends a request as a notice if it only carries the commit index. Its response would repeat that of the previous request, and
+    /// a heartbeat replaces a lost notice. Returns whether the request was sent.
+    fn notify_commit(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        let body = || self.envelope(Request::Append(codec::append_out(request.clone())));
+        matches!(self.kind, Kind::Log)
+            && request.entries.is_empty()
+            && self
+                .peers
+                .network
+                .notify(self.target, body(), self.data_priority())
+    }
+
     /// Queues an append request and returns a future for its response.
     async fn begin_append(self, request: AppendEntriesRequest<Types>, is_first: bool) -> Queued {
         let body = self.envelope(Request::Append(proto::AppendRequest {
@@ -341,6 +353,7 @@ where
                 Some(answer) = self.waiting.next(), if waits => return Some(self.check(answer)),
                 request = input.next(), if has_capacity && !is_queuing => match request {
                     Some(request) if matches!(&self.client.kind, Kind::Heartbeats(all) if !all.poll_send(&request)) => {}
+                    Some(request) if !self.is_first && self.client.notify_commit(&request) => {}
                     Some(request) => {
                         let is_first = std::mem::take(&mut self.is_first);
                         self.queuing = self.client.clone().begin_append(request, is_first).boxed().fuse();

@@ -47,15 +47,19 @@ impl ToLeader {
     }
 
     fn call(&self, to: NodeId, request: ProposeRequest, replica: Option<Group>) -> Response {
-        let (request, network) = (Body::ProposeRequest(request), self.node.network.clone());
+        // The batches that a window releases for several groups share a frame.
+        let sent = self.node.network.send(
+            to,
+            Body::ProposeRequest(request),
+            CALL_TIMEOUT,
+            Priority::MayWait,
+        );
         let replaced = async move {
             let mut status = replica?.watch();
             let replaced = status.wait_for(|status| Target::is_replaced(to, status.leader));
             replaced.await.ok().map(drop)
         };
         Box::pin(async move {
-            // The batches that a window releases for several groups share a frame.
-            let sent = network.send(to, request, CALL_TIMEOUT, Priority::MayWait);
             let call = timeout(CALL_TIMEOUT, async { sent.await?.wait().await });
             tokio::select! {
                 answer = call => match answer {
