@@ -19,7 +19,7 @@ pub fn at_or_after(instant: Instant) -> Instant {
 
 /// The first multiple of `period` at or after `instant`, counted from the first timer of this process. Each node has its own
 /// origin, which keeps the elections of different nodes apart.
-fn aligned(instant: Instant, period: Duration) -> Instant {
+pub fn aligned(instant: Instant, period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let origin = *ORIGIN.get_or_init(Instant::now);
     let since = instant.saturating_duration_since(origin).as_nanos();

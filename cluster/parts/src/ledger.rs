@@ -123,13 +123,19 @@ impl Ledger {
         void: &mut Vec<String>,
     ) -> Result<Vec<C>, BatchReply> {
         let from = NodeRef::new(batch.node_id, batch.incarnation);
+        // Commands are large, so a list that grows would copy much.
+        let mut commands = Vec::with_capacity(batch.commands.len());
         let result = match self.admit(from, BatchStream::of(batch), batch.sequence) {
             // Decoding cannot fail, because a replica encoded the reply.
             Admission::Repeat(reply) => return Err(BatchReply::decode(reply).unwrap_or_default()),
             Admission::Gap(last) => batch_reply::Result::Gap(last),
             Admission::Stale => batch_reply::Result::Stale(true),
-            Admission::Take => match batch.commands.iter().cloned().map(read).collect() {
-                Ok(commands) => return Ok(commands),
+            Admission::Take => match batch
+                .commands
+                .iter()
+                .try_for_each(|one| read(one.clone()).map(|one| commands.push(one)))
+            {
+                Ok(()) => return Ok(commands),
                 Err(why) => {
                     void.push(format!("of node {}: {why}", from.node));
                     batch_reply::Result::Refused(why.to_string())

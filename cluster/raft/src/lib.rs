@@ -32,6 +32,7 @@ mod status;
 mod term_reuse;
 mod tick_runtime;
 mod types;
+mod watch_channel;
 mod watcher;
 
 #[cfg(any(test, feature = "testing"))]

@@ -8,6 +8,8 @@ use std::time::Duration;
 use flotte_cluster_base::{task, tick};
 use openraft::{AsyncRuntime, Instant, OptionalSend, TokioInstant, TokioRuntime};
 
+use super::watch_channel::WatchChannel;
+
 /// Waits up to this length serve to batch pending work, so they are not aligned.
 const TIMER_MIN: Duration = Duration::from_millis(2);
 
@@ -25,7 +27,7 @@ impl AsyncRuntime for TickRuntime {
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = WatchChannel;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 

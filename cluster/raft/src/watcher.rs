@@ -17,6 +17,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::apply::{Progress, Raft};
@@ -28,7 +29,8 @@ use super::snapshot::GroupSnapshots;
 use super::status;
 use super::types::Types;
 
-/// Each entry changes the library's metrics several times, so the next check after a change waits this long.
+/// Each entry changes the library's metrics several times, so the next check after a change waits about this long.
+/// All groups check at the same moments, and thus share a wake-up.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// A replica counts its log as up to this share larger than it is, so its snapshots come a little early.
 const JITTER_MAX: f64 = 0.2;
@@ -95,7 +97,7 @@ impl Watcher {
             }
             let changed = async {
                 if pauses {
-                    tokio::time::sleep(CHECK_EVERY).await;
+                    sleep_until(tick::aligned(Instant::now() + CHECK_EVERY / 2, CHECK_EVERY)).await;
                 }
                 metrics.changed().await
             };
