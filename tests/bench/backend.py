@@ -15,6 +15,8 @@ from durable import GROUPS, STEADY, first_to_last, name_in_each_group
 from load import Bench, Figure, Timing
 
 PAYLOAD_BYTES = 256
+# Nearly nothing.
+QUIET = "durable --payload 256 --pairs 1 --rate 5"
 
 
 def read_all(subscriber: Client) -> int:
@@ -34,7 +36,7 @@ def publish_for(backend: Client, seconds: float) -> list[float]:
     return waits
 
 
-def beside_others(bench: Bench, members: list[Broker]) -> Timing:
+def beside_others(bench: Bench, members: list[Broker], load: str = STEADY) -> Timing:
     """The rate and the latencies are the backend's. The CPU time is that of all nodes, for a message of any publisher."""
     with ThreadPoolExecutor(len(GROUPS)) as pool, contextlib.ExitStack() as stack:
         def connect(member: Broker, name: str, durable: bool) -> Client:
@@ -50,7 +52,7 @@ def beside_others(bench: Bench, members: list[Broker]) -> Timing:
             subscriber.subscribe([[f"backend/{group}"]])
             readers.append(pool.submit(read_all, subscriber))
         backend = connect(members[0], "backend", durable=False)
-        with bench.start(f"{STEADY} -d {bench.seconds}", first_to_last(members)) as running:
+        with bench.start(f"{load} -d {bench.seconds}", first_to_last(members)) as running:
             running.wait_for("measuring")
             waits = publish_for(backend, bench.seconds)
             others = running.reports()[0]["steps"]["deliver"]
@@ -64,12 +66,15 @@ def beside_others(bench: Bench, members: list[Broker]) -> Timing:
 
 
 def measure(bench: Bench) -> list[Figure]:
-    with three(bench.broker) as members:
-        try:
+    try:
+        with three(bench.broker) as members:
             timing = beside_others(bench, members)
-        except OSError as error:
-            raise CannotMeasure(f"the backend or one of its subscribers: {error}") from error
+        with three(bench.broker) as members:
+            alone = beside_others(bench, members, QUIET)
+    except OSError as error:
+        raise CannotMeasure(f"the backend or one of its subscribers: {error}") from error
     return [Figure("backend awaits each PUBACK beside 1k/s", "per s", timing.per_s),
+            Figure("  against its rate alone", "ratio", timing.per_s / alone.per_s, own=timing.per_s, other=alone.per_s),
             Figure("  PUBACK, median", "ms", timing.median_ms), Figure("  PUBACK, p99", "ms", timing.p99_ms)]
 
 

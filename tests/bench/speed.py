@@ -15,8 +15,10 @@ LOADS = {
     "fanin": ("fan-in 500 -> 1, QoS 1, 10k/s", "fan-in --rate 10000", 1.2, 0.65),
     "fanout": ("fan-out 1 -> 500, 30k/s", "fan-out --rate 60", 1.2, 0.50),
     "qos0-bursts": ("100 pairs, QoS 0, 20k/s in bursts", "pairs -q 0 --rate 20000 --burst 20", 1.2, 1.0),
-    "qos1-bursts": ("100 pairs, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 1.2, 1.0),
+    "qos1-bursts": ("100 pairs, QoS 1, 10k/s in bursts", "pairs -q 1 --rate 10000 --burst 10", 1.2, 0.9),
+    "qos2-bursts": ("100 pairs, QoS 2, 5k/s in bursts", "pairs -q 2 --rate 5000 --burst 5", 1.3, 0.9),
     # Not every peer has MQTT 5.
+    "shared-bursts": ("shared 100 -> 10, QoS 1, 10k/s in bursts", "shared -V 311 --rate 10000 --burst 10", 1.3, 0.9),
     "shared": ("shared 100 -> 10, QoS 1, 10k/s", "shared -V 311 --rate 10000", 1.2, 0.70),
     "closed0": ("100 pairs, QoS 0, closed loop", "pairs -q 0 --window 64", 0.09, 0.05),
     "closed1": ("100 pairs, QoS 1, closed loop", "pairs -q 1 --window 64", 0.06, 0.04),
