@@ -15,6 +15,7 @@ use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::budget::{Budget, Share};
@@ -55,6 +56,7 @@ impl Proposer {
             queue: Arc::clone(&queue),
             route,
             budget,
+            last_sent: 0,
             next: Fuse::terminated(),
             calls: FuturesUnordered::new(),
         };
@@ -151,6 +153,8 @@ struct Service {
     queue: Arc<Queue>,
     route: Arc<dyn Route>,
     budget: Budget,
+    /// The highest sequence that was sent.
+    last_sent: u64,
     /// The batch of messages that waits for its share of the budget.
     next: Fuse<BoxFuture<'static, (Batch, Share)>>,
     calls: FuturesUnordered<BoxFuture<'static, (u64, Option<BatchReply>)>>,
@@ -181,6 +185,7 @@ impl Service {
     }
 
     fn send_all(&mut self) {
+        self.core.set_scale(self.budget.factor());
         while self.next.is_terminated()
             && let Some(batch) = self.core.poll_send()
         {
@@ -195,10 +200,19 @@ impl Service {
     }
 
     fn send(&mut self, batch: Batch, share: Share) {
-        let sequence = batch.sequence;
+        let (sequence, began) = (batch.sequence, Instant::now());
+        // A repeat may be answered without a commit.
+        let is_synced = !batch.lazy && sequence > self.last_sent;
+        self.last_sent = self.last_sent.max(sequence);
+        let (budget, load) = (self.budget.clone(), self.budget.load(&share));
         let call = share.hold_during(self.route.send(batch));
-        self.calls
-            .push(Box::pin(async move { (sequence, call.await) }));
+        self.calls.push(Box::pin(async move {
+            let reply = call.await;
+            if is_synced && reply.as_ref().is_some_and(|reply| reply.index > 0) {
+                budget.handle_commit(began.elapsed(), load);
+            }
+            (sequence, reply)
+        }));
     }
 }
 

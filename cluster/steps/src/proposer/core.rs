@@ -86,6 +86,8 @@ pub struct Core<T> {
     stream: BatchStream,
     /// The size from which a batch may use the whole window.
     large: Pending,
+    /// Multiplies the window for large batches of messages.
+    scale: usize,
     /// Not yet in a batch; the owner bounds it.
     queue: VecDeque<Waiting<T>>,
     /// Sent or to be sent, in order of sequence; at most [`WINDOW`].
@@ -115,6 +117,7 @@ impl<T> Core<T> {
             node,
             stream,
             large: LARGE,
+            scale: 1,
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             next_sequence: 1,
@@ -128,6 +131,11 @@ impl<T> Core<T> {
     pub fn with_large_from(mut self, commands: usize) -> Self {
         self.large.commands = commands;
         self
+    }
+
+    /// Takes the factor of the node's [`Scale`](super::Scale).
+    pub fn set_scale(&mut self, factor: usize) {
+        self.scale = factor;
     }
 
     /// Queues a command. Commands keep their order.
@@ -206,6 +214,7 @@ impl<T> Core<T> {
             .map_or(self.next_sequence, |flight| flight.sequence);
         let window = match self.stream {
             BatchStream::Usual if self.is_next_large() => WINDOW,
+            BatchStream::Messages if self.is_next_large() => WINDOW.min(SMALL_WINDOW * self.scale),
             BatchStream::Usual | BatchStream::Messages => SMALL_WINDOW,
         };
         self.next_sequence - oldest >= window as u64
@@ -393,6 +402,23 @@ mod tests {
         let command = vec![0; LARGE.bytes].into();
         core.push(Waiting::new(command, 0));
         assert!(core.poll_send().is_some());
+    }
+
+    #[test]
+    fn the_scale_widens_the_window_only_for_large_batches_of_messages() {
+        let in_flight = |(factor, bytes): (usize, usize)| {
+            let mut core = Core::new(ME, BatchStream::Messages);
+            core.set_scale(factor);
+            for ticket in 0..20 {
+                core.push(Waiting::new(vec![0; bytes].into(), ticket));
+                core.poll_send();
+            }
+            core.in_flight.len()
+        };
+        assert_eq!(
+            [(1, LARGE.bytes), (3, LARGE.bytes), (9, LARGE.bytes), (3, 1)].map(in_flight),
+            [2, 6, WINDOW, 2]
+        );
     }
 
     #[test]

@@ -3,9 +3,11 @@
 mod core;
 mod gathering;
 mod queue;
+mod scale;
 mod target;
 
 pub use self::core::{Core, Outcome, Pending, Refusal, Waiting};
 pub use self::gathering::{Gathering, Patience, Verdict};
 pub use self::queue::{Queue, Reply, Ticket};
+pub use self::scale::{Load, Scale};
 pub use self::target::{CALL_TIMEOUT, Target};
