@@ -6,6 +6,7 @@ pub mod durable;
 pub mod jobs;
 pub mod members;
 pub mod updates;
+mod wills;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +17,10 @@ use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::MetaState;
 
 use self::durable::{DurableSession, Owed};
+use self::wills::WillState;
 use super::world::ctx::{Machine, Msg};
 use super::world::net::MS;
-use super::world::topics::{TOPICS, WILLS, matches};
+use super::world::topics::{TOPICS, matches};
 
 /// Without faults, a displaced connection may be served for at most this long.
 const OVERLAP_MAX: u64 = 4_000 * MS;
@@ -48,34 +50,6 @@ struct Sub {
     since: u64,
     /// For each topic, the index up to which its retained messages were replayed.
     replay: [Option<u64>; TOPICS.len()],
-}
-
-/// A will that was committed.
-#[derive(Debug)]
-pub struct WillState {
-    pub client: usize,
-    pub epoch: u64,
-    pub delay_s: u32,
-    pub discarded: bool,
-    pub fired: bool,
-    /// When it was published for the first time.
-    sent: Option<u64>,
-    /// The subscriptions that must receive the will.
-    expected: Vec<(usize, usize, u64)>,
-}
-
-impl WillState {
-    pub fn new(client: usize, epoch: u64, delay_s: u32) -> WillState {
-        WillState {
-            client,
-            epoch,
-            delay_s,
-            discarded: false,
-            fired: false,
-            sent: None,
-            expected: Vec::new(),
-        }
-    }
 }
 
 #[derive(Debug, Default)]
@@ -374,56 +348,6 @@ impl Oracle {
         *next += 1;
     }
 
-    // ---- wills ----
-
-    /// A node publishes a will, for the first time or again.
-    pub fn will_sent(&mut self, message: u64, now: u64) {
-        if let Some(fate) = self.wills.get_mut(&message) {
-            fate.sent.get_or_insert(now);
-        }
-    }
-
-    /// A will must arrive before its client's publishes on a later connection. Subscriptions made after the will was first
-    /// published are exempt, because a will is published again until all destinations have confirmed it.
-    fn heard_will(&mut self, conn: usize, message: u64) {
-        let (Some(alive), Some(fate)) = (self.alive.get(&conn), self.wills.get(&message)) else {
-            return;
-        };
-        let heard = alive.heard.get(&fate.client);
-        let mut subs = self.subs.range((conn, 0)..=(conn, usize::MAX));
-        let was_there = subs.any(|((_, filter), sub)| {
-            matches(*filter, WILLS) && fate.sent.is_none_or(|sent| sub.since < sent)
-        });
-        if was_there && heard.is_some_and(|epoch| *epoch > fate.epoch) {
-            let client = fate.client;
-            let what = format!("conn {conn} got will {message} after c{client} published again");
-            self.fail("P5", what);
-        }
-    }
-
-    pub fn will_fired(&mut self, message: u64) {
-        let expected = self.subscribers(WILLS);
-        self.counts.wills += 1;
-        let Some(fate) = self.wills.get_mut(&message) else {
-            return self.fail("P5", format!("will {message} was never committed"));
-        };
-        if fate.fired {
-            return self.fail("P5", format!("will {message} fired twice"));
-        }
-        (fate.fired, fate.expected) = (true, expected);
-        let (client, epoch) = (fate.client, fate.epoch);
-        let is_connected = |alive: &OpenConn| {
-            alive.client == client && alive.epoch == epoch && self.meta.is_up(alive.node)
-        };
-        let is_newest = self.newest.get(&client).is_some_and(|n| n.0 == epoch);
-        if is_newest && self.alive.values().any(is_connected) {
-            self.fail(
-                "P5",
-                format!("will {message} fired while c{client} is connected"),
-            );
-        }
-    }
-
     // ---- the end ----
 
     /// The final checks, after all faults have ended and the cluster is idle.
@@ -442,28 +366,6 @@ impl Oracle {
             for (conn, filter, _) in self.subscribers(topic) {
                 self.check_retained(conn, filter, index, message as u64, topic);
             }
-        }
-    }
-
-    fn check_wills(&mut self) {
-        let mut lost = Vec::new();
-        for (message, fate) in &self.wills {
-            for expected in &fate.expected {
-                let has = self.has(expected.0, *message);
-                if !fate.discarded && self.is_active(expected.0, expected.1, expected.2) && !has {
-                    lost.push(format!("will {message} never reached conn {}", expected.0));
-                }
-            }
-            let group = super::world::topics::group_of(fate.client, self.groups.len() as u32);
-            let id = super::world::topics::client_id(fate.client);
-            let client = self.groups[&group].client(&id);
-            let waits = client.is_some_and(|c| c.epoch == fate.epoch && c.will.is_some());
-            if !fate.fired && !fate.discarded && !waits && fate.delay_s == 0 {
-                lost.push(format!("will {message} of c{} is lost", fate.client));
-            }
-        }
-        for what in lost {
-            self.fail("P5", what);
         }
     }
 
