@@ -18,3 +18,4 @@ pub mod scrub;
 pub mod task;
 pub mod tick;
 pub mod tls;
+pub mod waiters;

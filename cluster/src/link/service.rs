@@ -7,6 +7,7 @@ use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_base::log_limit::LogLimit;
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_base::tick;
+use flotte_cluster_base::waiters::Waiters;
 use flotte_cluster_net::{Network, OutboundLink};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
@@ -70,7 +71,7 @@ struct Peer {
     /// Signals that there is something to send.
     work: Notify,
     /// Signals that a full queue has capacity again, or that the link has ended.
-    capacity: Notify,
+    capacity: Waiters,
     ended: CancellationToken,
     /// When progress was last reported to the waiters in the queue for large messages.
     notified: Mutex<Option<Instant>>,
@@ -120,13 +121,9 @@ impl Links {
         let Some(peer) = self.peers.read().get(to).cloned() else {
             return;
         };
-        loop {
-            let changed = peer.capacity.notified();
-            if peer.ended.is_cancelled() || !peer.sender.lock().handle_waiting(class) {
-                return;
-            }
-            changed.await;
-        }
+        peer.capacity
+            .until(|| peer.ended.is_cancelled() || !peer.sender.lock().handle_waiting(class))
+            .await;
     }
 
     /// Handles a membership change: ends the links to gone nodes and notifies their waiters.
@@ -186,7 +183,7 @@ impl Peer {
             sender: Mutex::new(Sender::new(limits)),
             meter: Meter::new(node.node),
             work: Notify::new(),
-            capacity: Notify::new(),
+            capacity: Waiters::default(),
             ended,
             notified: Mutex::default(),
         })
@@ -195,7 +192,7 @@ impl Peer {
     fn end(&self) {
         self.ended.cancel();
         let waiters = self.sender.lock().end();
-        self.capacity.notify_waiters();
+        self.capacity.wake();
         let node = self.node;
         if waiters.len() <= NOTIFIED_AT_ONCE {
             waiters
@@ -227,7 +224,7 @@ impl Peer {
         let has_capacity = sender.poll_capacity();
         drop(sender);
         if has_capacity {
-            self.capacity.notify_waiters();
+            self.capacity.wake();
         }
         frame
     }
@@ -257,7 +254,7 @@ impl Peer {
             waiter.forwarded_by_reply(self.node, forwarded, &self.lease);
         }
         if has_capacity {
-            self.capacity.notify_waiters();
+            self.capacity.wake();
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::task::Tasks;
+use flotte_cluster_base::waiters::Waiters;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
@@ -23,7 +24,7 @@ use futures::future::BoxFuture;
 use metrics::counter;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::large_messages::{Transfers, detach};
@@ -103,7 +104,7 @@ pub struct Enqueuer {
     pub parting: Transfers,
     lines: Mutex<Lines>,
     /// Signals that the queues may have capacity again.
-    capacity: Notify,
+    capacity: Waiters,
 }
 
 #[derive(Default)]
@@ -154,18 +155,12 @@ impl Enqueuer {
             tasks,
             parting: Transfers::new(),
             lines: Mutex::default(),
-            capacity: Notify::new(),
+            capacity: Waiters::default(),
         }
     }
 
     async fn large_capacity(&self) {
-        loop {
-            let changed = self.capacity.notified();
-            if !self.lines.lock().is_full() {
-                return;
-            }
-            changed.await;
-        }
+        self.capacity.until(|| !self.lines.lock().is_full()).await;
     }
 
     /// Reports progress for a large message, and for the last message behind it, which may come from another connection.
@@ -251,10 +246,8 @@ impl Enqueuer {
     /// Like [`Enqueuer::capacity`], but gives up if the group is silent. No timeout ends a publish at QoS 0, so a lost group would
     /// hold up all other messages of the publisher.
     pub async fn capacity_for_qos0(&self, group: GroupId, class: SizeClass) {
-        while timeout(QOS0_PATIENCE, self.capacity(group, class))
-            .await
-            .is_err()
-        {
+        let mut capacity = std::pin::pin!(self.capacity(group, class));
+        while timeout(QOS0_PATIENCE, &mut capacity).await.is_err() {
             if self.proposers.is_stalled(group, BatchStream::Messages) {
                 self.lines.lock().silent.insert(group);
                 return;
@@ -337,9 +330,9 @@ impl Enqueuer {
             // An error means that this incarnation has ended.
             let _ = self.enqueue_in_parts(&way, large).await;
             self.lines.lock().forget(bytes);
-            self.capacity.notify_waiters();
+            self.capacity.wake();
         }
-        self.capacity.notify_waiters();
+        self.capacity.wake();
     }
 
     /// Takes the next large message. Proposes the small messages before it under the lock, so that nothing overtakes them.

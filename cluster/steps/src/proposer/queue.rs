@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotte_cluster_base::waiters::Waiters;
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -60,7 +61,7 @@ pub struct Queue {
     /// Notified when the queue gets commands to drain.
     updates: Notify,
     /// Notified when the queue is no longer full.
-    capacity: Notify,
+    capacity: Waiters,
 }
 
 #[derive(Debug, Default)]
@@ -146,7 +147,7 @@ impl Queue {
         let Pending { commands, bytes } = state.pending();
         if state.was_full && commands <= FULL_COMMANDS / 2 && bytes <= FULL_BYTES / 2 {
             state.was_full = false;
-            self.capacity.notify_waiters();
+            self.capacity.wake();
         }
     }
 
@@ -183,13 +184,7 @@ impl Queue {
 
     /// Resolves when a full queue has drained to half, or is closed.
     pub async fn capacity(&self) {
-        loop {
-            let changed = self.capacity.notified();
-            if !self.state.lock().was_full {
-                return;
-            }
-            changed.await;
-        }
+        self.capacity.until(|| !self.state.lock().was_full).await;
     }
 
     /// Resolves when there may be commands to drain. Cancel-safe if the caller drains before each call.
@@ -207,7 +202,7 @@ impl Queue {
                 ..State::default()
             },
         );
-        self.capacity.notify_waiters();
+        self.capacity.wake();
         drop(state);
     }
 
