@@ -588,6 +588,12 @@ pub struct ChunkRecord {
     /// This many bands count against no limit of the queue.
     #[prost(uint32, tag = "3")]
     pub begun_bands: u32,
+    /// Not 0 if the chunk is parked in a shared queue. It then stands before the copies from this sequence number on.
+    #[prost(uint64, tag = "4")]
+    pub mark: u64,
+    /// The members that have refused all messages of a parked chunk, sorted.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub refusers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// What a queue knows about a chunk without reading it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3580,9 +3586,9 @@ pub struct QueueRecord {
     /// Since level 8, with WAIT_STICKY: the state time at which a message was last assigned.
     #[prost(uint64, tag = "75")]
     pub assigned_ms: u64,
-    /// Since level 10: the state time since which many messages have waited for offline or hung members.
+    /// Since level 10: the refusals since the last search for messages to park.
     #[prost(uint64, tag = "95")]
-    pub stranded_since_ms: u64,
+    pub new_refusals: u64,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,

@@ -62,7 +62,7 @@ impl<'a> Backlog<'a> {
                 .end()
                 .saturating_sub(queue.sent_end().max(queue.first())),
             bytes: queue.bytes(),
-            is_on_disk: queue.has_chunks() && queue.size(Measure::Resident) == 0,
+            is_on_disk: queue.is_paged() && queue.size(Measure::Resident) == 0,
             overflowed: queue.overflowed(),
             limits: *limits,
             oldest_ms: queue.oldest_ms(),

@@ -157,14 +157,31 @@ impl Captured {
     /// `copies` replace the head of the queue.
     pub(super) fn of_share(
         share: BackupShare,
-        copies: CowDeque<QueueEntry>,
+        numbered: Vec<(u64, &QueueEntry)>,
         queue: &Queue,
     ) -> Self {
+        let parked = queue
+            .parked()
+            .iter()
+            .map(|one| Segment::new(Arc::clone(&one.chunk)));
+        let (mut copies, mut later) = (
+            CowDeque::default(),
+            VecDeque::from_iter(parked.chain(queue.segments().cloned())),
+        );
+        for (sequence, copy) in numbered {
+            let before = queue.parked_before(sequence).checked_sub(1);
+            before
+                .map_or(&mut copies, |place| &mut later[place].run)
+                .push_back(QueueEntry {
+                    is_assigned: false,
+                    ..copy.clone()
+                });
+        }
         let tail = Tail {
             name: share.share.clone(),
             is_shared: true,
             copies,
-            later: queue.segments().cloned().collect(),
+            later,
             sent: 0,
         };
         let head = Head::Share(share);
@@ -259,7 +276,7 @@ impl Tail {
             shared: self.is_shared,
             qos: copy.qos.into(),
             retain: copy.retain,
-            subscription_ids: copy.ids.as_slice().to_vec(),
+            subscription_ids: copy.ids().to_vec(),
             sent,
             done: copy.stage == Stage::Done,
             group: 0,

@@ -172,10 +172,10 @@ impl Bounds {
         let resident_bytes = queue.size(Measure::Resident);
         // With chunks, the oldest copy is on disk, so replacing it would save no memory. Such a queue is only cut.
         let saves_memory =
-            || !queue.has_chunks() || resident_bytes > 0 && overflow != Overflow::DropOld;
+            || !queue.is_paged() || resident_bytes > 0 && overflow != Overflow::DropOld;
         reaches(self.whole_bytes, queue.size(Measure::Whole))
             || reaches(self.resident_bytes, resident_bytes) && saves_memory()
-            || reaches(self.copies, queue.len().into()) && !queue.has_chunks()
+            || reaches(self.copies, queue.len().into()) && !queue.is_paged()
     }
 }
 
@@ -389,9 +389,7 @@ impl Sessions {
         }
         for queue in &queues {
             stored.chunks.queues += u64::from(queue.has_chunks());
-            queue
-                .segments()
-                .for_each(|segment| stored.chunks.add(&segment.chunk));
+            queue.chunks().for_each(|chunk| stored.chunks.add(chunk));
         }
         assert_eq!(stored, self.counts.stored);
     }

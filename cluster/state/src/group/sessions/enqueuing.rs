@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::ceiling::Ceiling;
 use super::counts::Dropped;
-use super::queue::{Ids, QueueEntry, Stage};
+use super::queue::{QueueEntry, Stage};
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -109,12 +109,12 @@ impl Sessions {
             To::One(number, ids) | To::Member(number, ids) => {
                 let copy = QueueEntry {
                     message: stored(&mut self.files),
-                    ids: Ids::new(ids),
                     qos: message.qos.min(2) as u8,
                     retain: message.retain,
                     stage: Stage::Waiting,
                     is_assigned: matches!(to, To::Member(..))
                         && self.level >= FeatureLevel::FLOWING_QUEUES,
+                    ..QueueEntry::with_ids(ids)
                 };
                 result.is_matched = true;
                 self.push(number.0, copy, ceiling, now_ms, &mut result);
@@ -137,12 +137,12 @@ impl Sessions {
                         }
                         let copy = QueueEntry {
                             message: stored(&mut self.files),
-                            ids: Ids::new(&matched.ids),
                             qos,
                             // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
                             retain: message.retain && matched.retain_as_published,
                             stage: Stage::Waiting,
                             is_assigned: false,
+                            ..QueueEntry::with_ids(&matched.ids)
                         };
                         self.push(matched.session, copy, ceiling, now_ms, &mut result);
                     }

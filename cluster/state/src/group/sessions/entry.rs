@@ -11,16 +11,47 @@ use super::message::Stored;
 pub(super) struct QueueEntry {
     /// `None` once the client has received the message or the copy is settled.
     pub message: Option<Arc<Stored>>,
-    pub ids: Ids,
+    /// The subscription identifier if there is exactly one, or else 0. An enum would make every copy a third larger.
+    pub id: u32,
+    /// The identifiers if there are more. The second box keeps the pointer small.
+    pub many_ids: Option<Box<Box<[u32]>>>,
     pub qos: u8,
     pub retain: bool,
     pub stage: Stage,
     /// A shared queue has assigned the message to this session. The member's window bounds those, so the session's limits do not.
-    /// A new dead letter has the flag too, because its room was checked before.
+    /// A new dead letter has the flag too, because its room was checked before. In a shared queue, it keeps the copy in memory.
     pub is_assigned: bool,
 }
 
+const _: () = assert!(size_of::<QueueEntry>() <= 24);
+
 impl QueueEntry {
+    /// A copy with these subscription identifiers. The caller sets the other fields.
+    pub fn with_ids(ids: &[u32]) -> Self {
+        let (id, many_ids) = match ids {
+            [] => (0, None),
+            [id @ 1..=u32::MAX] => (*id, None),
+            _ => (0, Some(Box::new(ids.into()))),
+        };
+        Self {
+            message: None,
+            id,
+            many_ids,
+            qos: 0,
+            retain: false,
+            stage: Stage::Waiting,
+            is_assigned: false,
+        }
+    }
+
+    pub fn ids(&self) -> &[u32] {
+        match &self.many_ids {
+            Some(ids) => ids,
+            None if self.id == 0 => &[],
+            None => std::slice::from_ref(&self.id),
+        }
+    }
+
     /// Tells whether this is a QoS 2 copy whose receipt is not recorded.
     pub fn is_unreceived(&self) -> bool {
         self.qos == 2 && self.stage == Stage::Waiting
@@ -36,34 +67,6 @@ pub enum Stage {
     Received,
     /// Settled, but an earlier copy is not.
     Done,
-}
-
-/// The subscription identifiers of a copy. Most copies have at most one.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum Ids {
-    #[default]
-    None,
-    One(u32),
-    /// The second box keeps every copy small.
-    Many(Box<Box<[u32]>>),
-}
-
-impl Ids {
-    pub fn new(ids: &[u32]) -> Self {
-        match ids {
-            [] => Ids::None,
-            [id] => Ids::One(*id),
-            _ => Ids::Many(Box::new(ids.into())),
-        }
-    }
-
-    pub fn as_slice(&self) -> &[u32] {
-        match self {
-            Ids::None => &[],
-            Ids::One(id) => std::slice::from_ref(id),
-            Ids::Many(ids) => ids,
-        }
-    }
 }
 
 /// A copy in the form that the client's owner sends.

@@ -9,7 +9,7 @@ use flotte_proto::{
     Publication, QueueLimits, RestoreReply, Subscription,
 };
 
-use super::queue::{Ids, Queue, QueueEntry, Stage};
+use super::queue::{Queue, QueueEntry, Stage};
 use super::{Counts, PayloadFiles, Session, SessionNo, Sessions, Stored, Sums, parse};
 use crate::backup::gate::QUEUED_INDEX;
 
@@ -157,11 +157,11 @@ fn append(
 ) {
     let mut copy = QueueEntry {
         message: message.cloned(),
-        ids: Ids::new(&record.subscription_ids),
         qos: record.qos as u8,
         retain: record.retain,
         stage: Stage::Waiting,
         is_assigned: false,
+        ..QueueEntry::with_ids(&record.subscription_ids)
     };
     let last = queue.last();
     match (message, last.map(|last| &last.message)) {

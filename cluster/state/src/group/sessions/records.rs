@@ -15,7 +15,7 @@ use foldhash::fast::RandomState;
 
 use super::counts::{Counts, Sums};
 use super::filters::Subscriber;
-use super::queue::{Chunk, Ids, Queue, QueueEntry, Stage};
+use super::queue::{Chunk, Queue, QueueEntry, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
@@ -113,6 +113,9 @@ impl FrozenSession {
     /// into memory, so they go one by one. Fails on a disk error.
     pub fn write(&self, written: &mut Written, put: Put<'_>) -> io::Result<()> {
         put(self.head.clone())?;
+        for parked in self.queue.parked() {
+            put(group_record::Record::Chunk(parked.record()))?;
+        }
         written.write_run(self.queue.copies(), put)?;
         for segment in self.queue.segments() {
             put(group_record::Record::Chunk(segment.record()))?;
@@ -122,7 +125,7 @@ impl FrozenSession {
     }
 
     pub fn chunks(&self) -> impl Iterator<Item = ChunkId> {
-        self.queue.segments().map(|segment| segment.chunk.file.id())
+        self.queue.chunks().map(|chunk| chunk.file.id())
     }
 
     /// Adds the session to a digest as one item. Payloads may be in files, so only their sizes count.
@@ -134,6 +137,13 @@ impl FrozenSession {
             _ => {}
         }
         let mut hash = digest.chain(0, &whole(self.head));
+        for parked in self.queue.parked() {
+            let record = ChunkRecord {
+                id: Bytes::new(),
+                ..parked.record()
+            };
+            hash = digest.chain(hash, &record);
+        }
         for segment in self.queue.segments() {
             hash = digest.chain(hash, &segment.chunk.summary);
         }
@@ -165,7 +175,7 @@ fn copy_record(copy: &QueueEntry, message: u64) -> CopyRecord {
         message,
         qos: u32::from(copy.qos),
         retain: copy.retain,
-        subscription_ids: copy.ids.as_slice().to_vec(),
+        subscription_ids: copy.ids().to_vec(),
         stage: match copy.stage {
             Stage::Waiting => WireStage::Waiting,
             Stage::Received => WireStage::Received,
@@ -336,7 +346,6 @@ impl Sessions {
                 queue.append(
                     QueueEntry {
                         message: message.cloned(),
-                        ids: Ids::new(&copy.subscription_ids),
                         qos: copy.qos.min(2) as u8,
                         retain: copy.retain,
                         stage: match copy.stage() {
@@ -345,6 +354,7 @@ impl Sessions {
                             WireStage::Done => Stage::Done,
                         },
                         is_assigned: copy.assigned,
+                        ..QueueEntry::with_ids(&copy.subscription_ids)
                     },
                     counts,
                 );
@@ -355,19 +365,19 @@ impl Sessions {
 
     pub(in crate::group) fn restore_chunk(
         &mut self,
-        record: ChunkRecord,
+        mut record: ChunkRecord,
         read: &Reading,
     ) -> Result<(), String> {
         let (id, summary) = ChunkId::decode(&record.id)
             .next()
-            .zip(record.summary)
+            .zip(record.summary.take())
             .ok_or("an incomplete chunk record")?;
         let chunk = Chunk {
             file: self.paging.store.file(id),
             summary,
         };
         self.extend_queue(read, |queue, counts| {
-            queue.restore_chunk(chunk, record.begun_bands, counts);
+            queue.restore_chunk(chunk, &record, counts);
             Ok(())
         })
     }

@@ -6,7 +6,7 @@ use flotte_cluster_sinks::LaneId;
 use flotte_proto::{AdvanceLane, Fate, Publication, QueueLimits, SinkCopies};
 
 use super::loading::UNLIMITED;
-use super::queue::{Ids, QueueEntry, Stage};
+use super::queue::{QueueEntry, Stage};
 use super::{Enqueued, PageSize, QueuedCopy, SessionNo, Sessions, Stored, Sums};
 
 /// A lane at one moment. Its copies have the numbers from `first` to before `end`.
@@ -98,11 +98,11 @@ impl Sessions {
             result.updates.push(Arc::clone(&session.client));
             let copy = QueueEntry {
                 message: Some(Arc::clone(&stored)),
-                ids: Ids::None,
                 qos: 1,
                 retain: message.retain,
                 stage: Stage::Waiting,
                 is_assigned: is_dead,
+                ..QueueEntry::with_ids(&[])
             };
             self.push(number.0, copy, ceiling, now_ms, &mut result);
         }

@@ -30,8 +30,6 @@ pub(super) struct Notes {
 #[derive(Debug)]
 pub(super) struct SeenMove {
     pub key: u64,
-    /// The sequence number in the share's queue when the move was noted.
-    pub sequence: u64,
     pub client: Arc<[u8]>,
     pub copy: QueueEntry,
 }

@@ -10,6 +10,7 @@ use flotte_proto::{ChunkCopy, SpillRule};
 
 use super::QueueName;
 use crate::group::sessions::queue::{Chunk, Demand, Queue, Size, Step};
+use crate::group::sessions::shares::{Apply, ParkingStep, Shares};
 use crate::group::sessions::{Counts, PayloadFiles, Sessions, Sums, Updates};
 
 /// The effort of a step that reads or writes a chunk. Any other step counts 1.
@@ -148,12 +149,10 @@ impl Sessions {
         updates: &mut Updates,
     ) -> io::Result<Progress> {
         let (shares, mut apply) = self.apply_to_shares(round.now_ms);
-        let progress = shares.page_queue(text, &mut apply, |queue, demand, files, counts| {
-            round.step(queue, demand, files, counts)
-        });
+        let progress = round.step_share(shares, text, &mut apply);
         updates.members.append(&mut apply.updates.members);
         updates.moves |= apply.updates.moves;
-        progress.unwrap_or(Ok(Progress::Done))
+        progress
     }
 }
 
@@ -170,6 +169,37 @@ impl Round {
             None => {}
         }
         Ok(())
+    }
+
+    /// Parking comes first, because it frees the memory that a load takes.
+    fn step_share(
+        &mut self,
+        shares: &mut Shares,
+        text: &str,
+        apply: &mut Apply<'_>,
+    ) -> io::Result<Progress> {
+        match shares.parking_step(text, self.now_ms) {
+            Some(step) if self.queue_effort < QUEUE_EFFORT_MAX => {
+                if let (ParkingStep::Unpark(_, chunk), None) = (&step, &self.content) {
+                    self.io = Some(Io::Read(Arc::clone(chunk), None));
+                } else {
+                    let content = self.content.take().unwrap_or_default();
+                    shares.run_parking(text, &step, content, apply, |data| self.create(data))?;
+                    (self.effort, self.queue_effort) =
+                        (self.effort + IO_EFFORT, self.queue_effort + IO_EFFORT);
+                }
+                Ok(Progress::GoesOn)
+            }
+            parking => {
+                let progress = shares.page_queue(text, apply, |queue, demand, files, counts| {
+                    self.step(queue, demand, files, counts)
+                });
+                Ok(match progress.transpose()? {
+                    Some(Progress::Done) if parking.is_some() => Progress::Postponed,
+                    progress => progress.unwrap_or(Progress::Done),
+                })
+            }
+        }
     }
 
     /// A step that needs a chunk's content asks for it, and changes nothing. So the next call finds the same step.

@@ -9,7 +9,7 @@ use flotte_proto::{ChunkCopy, ChunkSummary, ExpiryBand};
 use prost::Message as _;
 use twox_hash::XxHash3_64;
 
-use super::{Ids, QueueEntry, Size, Stage};
+use super::{QueueEntry, Size, Stage};
 use crate::group::sessions::{PayloadFiles, Stored};
 
 /// A band has at most this part of the copies that expire, and of their bytes.
@@ -71,7 +71,7 @@ impl Chunk {
                 since_ms,
                 qos: copy.qos.into(),
                 retain: copy.retain,
-                subscription_ids: copy.ids.as_slice().to_vec(),
+                subscription_ids: copy.ids().to_vec(),
             };
             record.encode_length_delimited(&mut data)?;
         }
@@ -110,7 +110,7 @@ impl Chunk {
             .map(move |copy| entry_of(copy, &mut files)))
     }
 
-    pub(super) fn size(&self) -> Size {
+    pub fn size(&self) -> Size {
         Size {
             copies: self.summary.copies,
             bytes: self.summary.bytes,
@@ -129,7 +129,7 @@ impl Chunk {
     }
 
     /// The state time at which all copies have expired.
-    pub(super) fn expired_ms(&self) -> u64 {
+    pub fn expired_ms(&self) -> u64 {
         let last = self
             .summary
             .bands
@@ -166,11 +166,11 @@ pub(super) fn entry_of(copy: ChunkCopy, files: &mut PayloadFiles) -> QueueEntry 
     );
     QueueEntry {
         message: Some(Arc::new(stored.loaded())),
-        ids: Ids::new(&copy.subscription_ids),
         qos: copy.qos.min(2) as u8,
         retain: copy.retain,
         stage: Stage::Waiting,
         is_assigned: false,
+        ..QueueEntry::with_ids(&copy.subscription_ids)
     }
 }
 

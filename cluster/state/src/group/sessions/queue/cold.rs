@@ -11,8 +11,10 @@ use std::sync::Arc;
 use flotte_cluster_chunks::ChunkId;
 use flotte_proto::ChunkRecord;
 
+use super::parked::ParkedChunk;
 use super::{Chunk, Queue, QueueEntry, Size, bytes_of};
 use crate::cow_deque::CowDeque;
+use crate::group::sessions::Stored;
 use crate::group::sessions::counts::Counts;
 
 #[derive(Debug, Clone, Default)]
@@ -43,11 +45,21 @@ pub(in crate::group::sessions) struct Segment {
 }
 
 impl Segment {
+    pub fn new(chunk: Arc<Chunk>) -> Self {
+        Self {
+            due_ms: chunk.due_ms(),
+            chunk,
+            run: CowDeque::default(),
+            begun_bands: 0,
+        }
+    }
+
     pub fn record(&self) -> ChunkRecord {
         ChunkRecord {
             id: ChunkId::encode(&[self.chunk.file.id()]),
             summary: Some(self.chunk.summary.clone()),
             begun_bands: self.begun_bands as u32,
+            ..ChunkRecord::default()
         }
     }
 
@@ -61,13 +73,43 @@ impl Queue {
         self.cold.is_some()
     }
 
+    /// Like [`Queue::has_chunks`], but parked chunks count too.
+    pub fn is_paged(&self) -> bool {
+        self.has_chunks() || self.parked.is_some()
+    }
+
     pub fn segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
         self.cold.iter().flat_map(|cold| &cold.segments)
     }
 
+    /// All chunks, also the parked ones.
+    pub fn chunks(&self) -> impl Iterator<Item = &Arc<Chunk>> {
+        self.parked()
+            .iter()
+            .map(|one| &one.chunk)
+            .chain(self.segments().map(|one| &one.chunk))
+    }
+
     /// Appends a chunk from a snapshot.
-    pub fn restore_chunk(&mut self, chunk: Chunk, begun_bands: u32, counts: &mut Counts) {
-        self.insert_chunk(self.tail_number(), chunk, begun_bands as usize, counts);
+    pub fn restore_chunk(&mut self, chunk: Chunk, record: &ChunkRecord, counts: &mut Counts) {
+        if record.mark == 0 {
+            return self.insert_chunk(
+                self.tail_number(),
+                chunk,
+                record.begun_bands as usize,
+                counts,
+            );
+        }
+        let parked = ParkedChunk {
+            chunk: Arc::new(chunk),
+            mark: record.mark,
+            refusers: record
+                .refusers
+                .iter()
+                .map(|client| client[..].into())
+                .collect(),
+        };
+        self.insert_parked(self.parked().len(), parked, counts);
     }
 
     /// The last copy, unless it is in a chunk.
@@ -80,6 +122,30 @@ impl Queue {
         self.copies
             .iter()
             .chain(self.segments().flat_map(|segment| segment.run.iter()))
+    }
+
+    /// Tells whether a copy at or after `from` may be a retained message of `topic` that arrived live. Copies that the client has
+    /// received count as possible matches, because their topic is no longer known. So does a chunk with any retained message.
+    pub fn may_update(&self, topic: &[u8], from: u64) -> bool {
+        let updates =
+            |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
+        let in_run = |run: &CowDeque<QueueEntry>, first: u64| {
+            let mut copies =
+                run.iter_from(usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX));
+            copies.any(|copy| copy.message.as_ref().is_none_or(updates))
+        };
+        let mut end = self.end();
+        for Segment { chunk, run, .. } in self.segments().rev() {
+            if end <= from {
+                return false;
+            }
+            end -= run.len() as u64;
+            if in_run(run, end) || from < end && chunk.summary.has_retained {
+                return true;
+            }
+            end -= chunk.summary.copies;
+        }
+        from < self.first || in_run(&self.copies, self.first)
     }
 
     pub(super) fn cold_size(&self) -> Size {
@@ -170,10 +236,8 @@ impl Queue {
         self.undone += chunk.summary.copies as u32;
         self.bytes += chunk.summary.bytes;
         let segment = Segment {
-            due_ms: chunk.due_ms(),
-            chunk: Arc::new(chunk),
-            run: CowDeque::default(),
             begun_bands,
+            ..Segment::new(Arc::new(chunk))
         };
         let cold = self.cold.get_or_insert_default();
         cold.in_chunks = cold.in_chunks + segment.chunk.size();

@@ -86,7 +86,7 @@ impl Queue {
                 queue.is_full_for(bytes, limits)
             });
         }
-        self.undone == 0 || !self.is_full_for(bytes, limits)
+        self.len() == 0 || !self.is_full_for(bytes, limits)
     }
 
     /// Tells whether a queue that is full of sent copies takes one more. With "drop-old", the next message replaces that copy.
@@ -108,7 +108,7 @@ impl Queue {
     }
 
     pub fn is_half_full(&self, limits: &QueueLimits) -> bool {
-        self.undone >= limits.messages.div_ceil(2) || self.bytes >= limits.bytes.div_ceil(2)
+        self.len() >= limits.messages.div_ceil(2) || self.bytes() >= limits.bytes.div_ceil(2)
     }
 
     pub fn is_full_for(&self, bytes: u64, limits: &QueueLimits) -> bool {
@@ -162,7 +162,7 @@ impl Queue {
     /// Drops the unsent copies that have expired, and then the oldest, as far as `cut` wants.
     pub fn trim(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
         self.drop_expired(cut.now_ms, protected_end, counts);
-        if self.has_chunks() && cut.measure == Measure::Resident {
+        if self.is_paged() && cut.measure == Measure::Resident {
             let unsent = (self.copies.len() - self.place_of(protected_end)) as u64;
             let mut excess = 0..unsent.saturating_sub(HEAD_COPIES);
             self.drop_oldest(protected_end, counts, |queue| {

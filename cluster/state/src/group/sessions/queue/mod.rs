@@ -7,22 +7,24 @@
 mod chunk;
 mod cold;
 mod dropping;
+#[cfg(any(test, feature = "testing"))]
+mod invariants;
 mod paging;
+mod parked;
 mod size;
-
-use std::sync::Arc;
 
 pub(super) use chunk::Chunk;
 use cold::Cold;
 pub(super) use cold::Segment;
 use flotte_proto::{Fate, Measure, QueueLimits};
-pub(super) use paging::{Demand, HOLDERS_MAX, Step};
+pub(super) use paging::{Demand, HOLDERS_MAX, Step, fits_chunk};
+use parked::Parked;
 pub(super) use size::Size;
 use smallvec::SmallVec;
 
 use super::counts::{Counts, Dropped};
 pub use super::entry::QueuedCopy;
-pub(super) use super::entry::{Ids, QueueEntry, Stage};
+pub(super) use super::entry::{QueueEntry, Stage};
 use super::message::Stored;
 use crate::cow_deque::CowDeque;
 
@@ -42,6 +44,8 @@ pub(super) struct Queue {
     /// The head: all copies before the first chunk. The first copy is never `Done`.
     copies: CowDeque<QueueEntry>,
     cold: Option<Box<Cold>>,
+    /// Only in a shared queue. The sums below leave these copies out.
+    parked: Option<Box<Parked>>,
     /// 1 + the number of copies behind the last one that is not worth a chunk. 0 if there is none.
     pub behind_kept: u32,
     /// The sequence number of the first copy, or of the next copy if the queue is empty.
@@ -77,21 +81,22 @@ impl PageSize {
 impl Queue {
     /// The number of unsettled copies.
     pub fn len(&self) -> u32 {
-        self.undone
+        self.undone + self.parked_size().copies as u32
     }
 
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes + self.parked_size().bytes
     }
 
     pub fn size(&self, measure: Measure) -> u64 {
-        match (measure, &self.cold) {
-            (Measure::Whole, _) => self.counted().bytes,
-            (Measure::Resident, None) => self.resident_bytes,
-            (Measure::Resident, Some(cold)) => {
+        match measure {
+            Measure::Whole => self.counted().bytes,
+            Measure::Resident if !self.is_paged() => self.resident_bytes,
+            Measure::Resident => {
                 let excess = self.head_excess();
                 let in_head = self.head_resident_bytes() / (HEAD_COPIES + excess) * excess;
-                in_head + cold.resident_bytes.saturating_sub(TAIL_BYTES)
+                in_head
+                    + (self.resident_bytes - self.head_resident_bytes()).saturating_sub(TAIL_BYTES)
             }
         }
     }
@@ -111,7 +116,7 @@ impl Queue {
         let all = Size {
             copies: self.undone.into(),
             bytes: self.bytes,
-        };
+        } + self.parked_size();
         self.cold.as_ref().map_or(all, |cold| all - cold.uncounted)
     }
 
@@ -162,8 +167,7 @@ impl Queue {
         let mut span = u64::from(limits.window);
         if limits.skips_settled {
             // Only copies that were sent get settled, so all settled copies are within the window.
-            let settled = self.end() - self.first - u64::from(self.undone);
-            span = (span + settled).min(SPAN_MAX);
+            span = (span + self.gaps()).min(SPAN_MAX);
         }
         self.sent_end.max(self.first + span)
     }
@@ -196,43 +200,28 @@ impl Queue {
         self.copies.get(usize::try_from(at).ok()?)
     }
 
-    /// Tells whether a copy at or after `from` may be a retained message of `topic` that arrived live. Copies that the client has
-    /// received count as possible matches, because their topic is no longer known. So does a chunk with any retained message.
-    pub fn may_update(&self, topic: &[u8], from: u64) -> bool {
-        let updates =
-            |message: &Arc<Stored>| message.retain_index() != 0 && message.topic() == topic;
-        let in_run = |run: &CowDeque<QueueEntry>, first: u64| {
-            let mut copies =
-                run.iter_from(usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX));
-            copies.any(|copy| copy.message.as_ref().is_none_or(updates))
-        };
-        let mut end = self.end();
-        for Segment { chunk, run, .. } in self.segments().rev() {
-            if end <= from {
-                return false;
-            }
-            end -= run.len() as u64;
-            if in_run(run, end) || from < end && chunk.summary.has_retained {
-                return true;
-            }
-            end -= chunk.summary.copies;
-        }
-        from < self.first || in_run(&self.copies, self.first)
-    }
-
     /// The size of the copy with this sequence number, or 0 if it has no message.
     pub fn bytes_of(&self, sequence: u64) -> u64 {
         self.copy(sequence).map_or(0, bytes_of)
     }
 
-    /// Removes the settled copies, which renumbers the sent copies. Returns the previous sequence numbers of those. Only for a
+    /// The number of settled copies that still have a slot.
+    pub fn gaps(&self) -> u64 {
+        self.end() - self.first - u64::from(self.undone)
+    }
+
+    /// Removes the settled copies below `end`, which renumbers the others there. Returns their previous sequence numbers. Only for a
     /// shared subscription, whose packet ids do not depend on these numbers.
-    pub fn close_gaps(&mut self) -> Vec<u64> {
-        let places = self.sent_places();
+    pub fn close_gaps(&mut self, end: u64) -> Vec<u64> {
+        let places = self.place_of(end);
         let sent = (self.first..).zip(self.copies.drain(0..places));
         let (old, kept): (Vec<u64>, Vec<QueueEntry>) =
             sent.filter(|(_, copy)| copy.stage != Stage::Done).unzip();
-        self.first = self.sent_end - old.len() as u64;
+        let first = end - old.len() as u64;
+        self.first = first;
+        for one in self.parked_mut().take_while(|one| one.mark < end) {
+            one.mark = first + old.partition_point(|sequence| *sequence < one.mark) as u64;
+        }
         for copy in kept.into_iter().rev() {
             self.copies.push_front(copy);
         }
@@ -247,8 +236,12 @@ impl Queue {
     /// The state time at which the oldest message arrived.
     pub fn oldest_ms(&self) -> Option<u64> {
         let oldest = self.copies.iter().find_map(|copy| copy.message.as_ref());
+        let parked = self.parked().front().map(|one| one.chunk.summary.oldest_ms);
         oldest
             .map(|message| message.since_ms())
+            .into_iter()
+            .chain(parked)
+            .min()
             .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
     }
 
@@ -267,10 +260,10 @@ impl Queue {
 
     /// Drops all copies, because the session or the shared subscription ends.
     pub fn end_all(&self, counts: &mut Counts) {
-        counts.drop(Dropped::SessionEnd, u64::from(self.undone));
+        counts.drop(Dropped::SessionEnd, self.len().into());
         counts.stored.chunks.queues -= u64::from(self.has_chunks());
-        for segment in self.segments() {
-            counts.stored.chunks.subtract(&segment.chunk);
+        for chunk in self.chunks() {
+            counts.stored.chunks.subtract(chunk);
         }
         for message in self.resident().filter_map(|copy| copy.message.as_ref()) {
             counts.stored.release(message);
@@ -287,7 +280,7 @@ impl Queue {
             }
             self.unreceived -= u32::from(copy.is_unreceived());
             let message = copy.message.take();
-            copy.ids = Ids::None;
+            (copy.id, copy.many_ids) = (0, None);
             if fate == Fate::Received {
                 copy.stage = Stage::Received;
             } else {
@@ -297,6 +290,10 @@ impl Queue {
             }
             self.release(message.as_deref(), counts);
         }
+        self.pop_settled();
+    }
+
+    fn pop_settled(&mut self) {
         while matches!(self.copies.front(), Some(copy) if copy.stage == Stage::Done) {
             self.copies.pop_front();
             self.first += 1;
@@ -332,7 +329,7 @@ impl Queue {
                 message: copy.message.clone(),
                 qos: copy.qos,
                 retain: copy.retain,
-                subscription_ids: SmallVec::from_slice(copy.ids.as_slice()),
+                subscription_ids: SmallVec::from_slice(copy.ids()),
                 is_repeated: sequence < self.sent_end,
             })
             .collect()
@@ -363,6 +360,12 @@ impl Queue {
     }
 
     fn append_to(&mut self, run: usize, copy: QueueEntry, counts: &mut Counts) {
+        self.count(&copy, counts);
+        self.place(run, copy);
+    }
+
+    /// Adds a copy to the sums.
+    fn count(&mut self, copy: &QueueEntry, counts: &mut Counts) {
         if let Some(message) = &copy.message {
             self.bytes += message.held_bytes();
             self.resident_bytes += message.resident_bytes();
@@ -370,30 +373,6 @@ impl Queue {
         }
         self.undone += u32::from(copy.stage != Stage::Done);
         self.unreceived += u32::from(copy.is_unreceived());
-        self.place(run, copy);
-    }
-
-    /// Panics if an invariant is broken. For tests.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn check_invariants(&self) {
-        let undone = self.copies.iter().filter(|copy| copy.stage != Stage::Done);
-        self.check_cold();
-        let cold = self.cold_size();
-        assert_eq!(undone.count() as u64 + cold.copies, u64::from(self.undone));
-        let unreceived = self.resident().filter(|copy| copy.is_unreceived());
-        assert_eq!(unreceived.count(), self.unreceived as usize);
-        assert_eq!(
-            self.copies.iter().map(bytes_of).sum::<u64>() + cold.bytes,
-            self.bytes
-        );
-        assert!(
-            self.copies
-                .front()
-                .is_none_or(|copy| copy.stage != Stage::Done)
-        );
-        for copy in self.copies.iter() {
-            assert_eq!(copy.message.is_some(), copy.stage == Stage::Waiting);
-        }
     }
 }
 
@@ -405,6 +384,8 @@ fn bytes_of(copy: &QueueEntry) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use flotte_cluster_base::level::FeatureLevel;
     use flotte_proto::{Overflow, Publication};
 
@@ -419,11 +400,11 @@ mod tests {
         };
         QueueEntry {
             message: Some(Arc::new(Stored::new(&message, 0))),
-            ids: Ids::None,
             qos: 1,
             retain: false,
             stage: Stage::Waiting,
             is_assigned: false,
+            ..QueueEntry::with_ids(&[])
         }
     }
 

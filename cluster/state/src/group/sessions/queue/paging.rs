@@ -307,7 +307,7 @@ impl Queue {
 }
 
 /// A chunk may be dropped unread, but an assigned copy must not be dropped.
-fn fits_chunk(copy: &QueueEntry) -> bool {
+pub fn fits_chunk(copy: &QueueEntry) -> bool {
     !copy.is_assigned && (1..=MESSAGE_BYTES_MAX).contains(&bytes_of(copy))
 }
 

@@ -50,16 +50,20 @@ impl Share {
         let open = (0..self.members.len()).filter(|at| self.members[*at].has_capacity());
         let (sequence, at) = open
             .filter_map(|at| Some((tracks.first_for(at)?, at)))
+            .filter(|(sequence, at)| *sequence < self.queue.end_for(&self.members[*at].client))
             .min()?;
         self.returned.remove(sequence);
         Some((sequence, at))
     }
 
     fn take_unsent(&mut self, passes: &mut usize) -> Option<(u64, usize)> {
-        while self.queue.sent_end() < self.queue.head_end() && *passes < PASSES_MAX {
+        while self.queue.sent_end() < self.queue.head_end()
+            && *passes < PASSES_MAX
+            && !self.waits_for_parked()
+        {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
-            let member = member.filter(|at| self.members[*at].has_capacity());
+            let member = member.filter(|at| self.is_open_for(*at, next));
             if member.is_none() && self.strategy == ShareStrategy::WaitSticky {
                 // All later messages have the same member.
                 break;
@@ -72,6 +76,14 @@ impl Share {
             *passes += 1;
         }
         None
+    }
+
+    /// Tells whether enough messages wait in memory for a member that has still to read parked ones. Later ones stay unsent, and can spill.
+    pub fn waits_for_parked(&self) -> bool {
+        let is_behind = |one: &Member| {
+            one.node.is_some() && !one.is_stalled && self.queue.parked_for(&one.client).is_some()
+        };
+        self.returned.waiting().len() >= PASSES_MAX && self.members.iter().any(is_behind)
     }
 
     /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
@@ -122,7 +134,8 @@ impl Share {
     pub fn is_due(&self, now_ms: u64) -> bool {
         let may_pass = self.strategy == ShareStrategy::WaitByTopic
             && self.queue.sent_end() < self.queue.head_end()
-            && self.members.iter().any(Member::has_capacity);
+            && self.members.iter().any(Member::has_capacity)
+            && !self.waits_for_parked();
         may_pass || self.stalled(now_ms, false).is_some()
     }
 

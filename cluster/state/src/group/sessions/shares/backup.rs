@@ -33,12 +33,7 @@ impl Shares {
             if let Some(copy) = share.and_then(|share| share.queue.copy(one.sequence)) {
                 let (client, copy) = (Arc::clone(&one.client), copy.clone());
                 let place = (Arc::clone(&one.share), one.version, identity(&copy));
-                let seen = SeenMove {
-                    key,
-                    sequence: one.sequence,
-                    client,
-                    copy,
-                };
+                let seen = SeenMove { key, client, copy };
                 notes.moves.insert(place, seen);
             }
         }
@@ -127,10 +122,12 @@ impl FrozenShares {
             };
             let moved = self.moves.range(place(0)..=place(usize::MAX));
             let late = moved.filter(|(_, seen)| !has_arrived(&seen.client, seen.key));
-            let late = late.map(|(_, seen)| (seen.sequence, &seen.copy));
-            let mut copies: Vec<_> = late.chain(waiting.filter(is_unmoved)).collect();
-            copies.sort_by_key(|(sequence, _)| *sequence);
-            let copies = copies.into_iter().map(|(_, copy)| copy.clone()).collect();
+            // They go first, in the order of their moves. Their sequences may have been used again.
+            let late = BTreeMap::from_iter(late.map(|(_, seen)| (seen.key, (0, &seen.copy))));
+            let copies = late
+                .into_values()
+                .chain(waiting.filter(is_unmoved))
+                .collect();
             Captured::of_share(head, copies, &queue)
         });
         captured.collect()

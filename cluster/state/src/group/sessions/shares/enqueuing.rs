@@ -7,7 +7,7 @@ use flotte_proto::{Fate, Overflow, Publication, QueueLimits};
 
 use super::super::counts::Dropped;
 use super::super::enqueuing::qos0_limits;
-use super::super::queue::{Ids, QueueEntry, Stage};
+use super::super::queue::{QueueEntry, Stage};
 use super::super::{Enqueued, Stored};
 use super::share::{Share, ShareContext};
 
@@ -47,14 +47,15 @@ impl Share {
                 context.now_ms,
                 context.files,
             ))),
-            ids: Ids::default(),
             qos: message.qos.min(2) as u8,
             retain: message.retain,
             stage: Stage::Waiting,
             is_assigned: false,
+            ..QueueEntry::with_ids(&[])
         };
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
         let limits = self.limits_within(context.ceiling);
+        let limits = self.make_space_among_parked(bytes, limits, context.counts);
         self.make_space_among_passed(bytes, limits, context);
         let binding = if context.level >= FeatureLevel::CHUNKS {
             limits

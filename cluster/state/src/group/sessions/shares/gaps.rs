@@ -11,7 +11,7 @@ impl Share {
     /// Gives the assigned and passed messages new sequences without gaps, in the same order. It takes time linear in their
     /// number, and runs so rarely that the time for each settled message is constant.
     pub fn close_gaps(&mut self, moves: &mut Moves) {
-        let gaps = self.queue.end() - self.queue.first() - u64::from(self.queue.len());
+        let gaps = self.queue.gaps();
         let messages = self
             .queue
             .sent_end()
@@ -21,10 +21,22 @@ impl Share {
         if gaps <= GAPS_MAX.max(messages) || !is_known() {
             return;
         }
-        let old = self.queue.close_gaps();
+        let end = self.queue.sent_end();
+        let old = self.queue.close_gaps(end);
+        self.renumber(&old, end, moves);
+    }
+
+    /// Tells all holders that the messages below `end`, with the sequences `old`, are now numbered from the front of the queue.
+    pub fn renumber(&mut self, old: &[u64], end: u64, moves: &mut Moves) {
         let first = self.queue.first();
-        let new = |sequence: u64| Some(first + old.binary_search(&sequence).ok()? as u64);
-        self.returned.renumber(new);
+        let new = |sequence: u64| {
+            if sequence >= end {
+                Some(sequence)
+            } else {
+                Some(first + old.binary_search(&sequence).ok()? as u64)
+            }
+        };
+        self.returned.renumber(end, new);
         moves.renumber(&self.text, new);
         for member in &mut self.members {
             member.renumber(new);

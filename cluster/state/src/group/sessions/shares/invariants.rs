@@ -34,7 +34,8 @@ impl Share {
             copy.is_some_and(|copy| copy.stage != Stage::Done)
         });
         assert!(sent.eq(known), "every assigned message has a holder");
-        let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX;
+        let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX
+            || self.waits_for_parked();
         let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);
         let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
         let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());

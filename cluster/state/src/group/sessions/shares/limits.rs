@@ -15,8 +15,10 @@ impl Share {
     }
 
     /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
-    fn first_held(&self, rule: SpillRule) -> Option<u64> {
-        let is_held = self.has_affinity() || rule.passed_max > 0 && self.returned.has_refusals();
+    pub(super) fn first_held(&self, rule: SpillRule) -> Option<u64> {
+        let is_held = self.has_affinity()
+            || self.has_parked()
+            || rule.passed_max > 0 && self.returned.has_refusals();
         self.returned.waiting().first().copied().filter(|_| is_held)
     }
 
@@ -39,7 +41,8 @@ impl Shares {
     ) -> impl Iterator<Item = (&str, Candidate<'_>)> {
         self.all.values().map(|share| {
             let has_waiting = share.queue.sent_end() < share.queue.end()
-                || share.first_held(self.spill_rule).is_some();
+                || share.first_held(self.spill_rule).is_some()
+                || share.has_parked();
             let candidate = Candidate {
                 queue: &share.queue,
                 yields: has_waiting && share.limits.overflow() == Overflow::DropOld,
@@ -64,12 +67,21 @@ impl Shares {
                 .queue
                 .drop_expired(cut.now_ms, share.queue.sent_end(), counts);
         }
-        let spares_head = share.queue.has_chunks() && cut.measure == Measure::Resident;
-        while (!spares_head || share.queue.head_excess() > 0)
-            && let Some(sequence) = share.first_held(self.spill_rule)
-            && cut.takes_one(&share.queue)
-        {
-            share.drop_waiting(sequence, counts);
+        let spares_head = share.queue.is_paged() && cut.measure == Measure::Resident;
+        while !spares_head || share.queue.head_excess() > 0 {
+            if cut.measure == Measure::Whole
+                && let Some(oldest) = share.oldest_parked()
+                && cut.takes_one(&share.queue)
+            {
+                cut.copies_left = cut.copies_left.saturating_sub(oldest.copies as usize);
+                share.queue.drop_parked(0, None, counts);
+            } else if let Some(sequence) = share.first_held(self.spill_rule)
+                && cut.takes_one(&share.queue)
+            {
+                share.drop_waiting(sequence, counts);
+            } else {
+                break;
+            }
         }
         share.queue.trim(cut, share.queue.sent_end(), counts);
         share.close_gaps(&mut self.moves);

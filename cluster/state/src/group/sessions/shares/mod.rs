@@ -17,11 +17,13 @@ mod limits;
 mod member;
 mod moves;
 mod paging;
+mod parking;
 mod records;
 mod returned;
 mod share;
 mod stalls;
 mod summary;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod tracks;
@@ -42,6 +44,7 @@ use flotte_proto::{
 pub use member::WIDE_WINDOW_MIN;
 use member::{Member, Terms, watcher_key};
 use moves::Moves;
+pub(super) use parking::ParkingStep;
 use share::{SentEnd, Share, ShareContext};
 pub use summary::ShareQueue;
 
@@ -288,25 +291,6 @@ impl Shares {
         self.all.get_mut(text).map(|share| &mut share.keys)
     }
 
-    /// The shares whose queues may hold expired messages, or that have assignments to catch up on.
-    pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
-        let all = self.all.values();
-        all.filter(move |share| {
-            share.queue.may_hold_expired(now_ms)
-                || share.is_due(now_ms)
-                || share.needs_round(self.spill_rule, now_ms)
-        })
-        .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
-    }
-
-    /// Removes expired messages that were never assigned to a member, and makes the assignments that are due.
-    pub fn drop_expired(&mut self, text: &[u8], apply: &mut Apply<'_>) {
-        let text = std::str::from_utf8(text).unwrap_or_default();
-        self.change(text, apply, |Share { queue, .. }, context| {
-            queue.drop_expired(context.now_ms, queue.sent_end(), context.counts);
-        });
-    }
-
     /// Returns a member's assigned messages, starting at number `from`.
     pub fn page(
         &self,
@@ -456,7 +440,7 @@ impl Share {
             (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
         }
         // The member may have other rights now.
-        self.returned.forget_member(&join.client);
+        self.forget_refusals(&join.client, context.counts);
         let member = &mut self.members[at];
         member.left_open.clear();
         (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);

@@ -1,7 +1,7 @@
 //! Lets the paging of long queues reach shared subscriptions.
 //!
 //! Loading pauses while many messages wait for particular members. Otherwise the fast members would pull all messages of a slow one
-//! into memory. A message is *stranded* if only offline or hung members may read it. Those pause the loading only for a while.
+//! into memory. A message is *stranded* if only offline or hung members may read it. Those pause nothing: see `parking`.
 
 use std::sync::Arc;
 
@@ -14,9 +14,6 @@ use crate::group::sessions::paging::AHEAD_BYTES_MAX;
 use crate::group::sessions::queue::{Demand, Queue};
 use crate::group::sessions::{Counts, PayloadFiles};
 
-/// After this time, stranded messages may fill the memory. Then a cut drops the oldest, if the queue's policy allows that.
-const STRANDED_MS: u64 = 60_000;
-
 impl Shares {
     /// Runs one step on a queue, and assigns what that has loaded. Returns `None` if the share does not exist.
     pub(in crate::group::sessions) fn page_queue<R>(
@@ -26,7 +23,7 @@ impl Shares {
         step: impl FnOnce(&mut Queue, Demand, &mut PayloadFiles, &mut Counts) -> R,
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
-        share.stranded_since_ms = share.stranded_since(self.spill_rule, apply.now_ms);
+
         let (demand, head_end) = (
             share.demand(self.spill_rule, apply.now_ms),
             share.queue.head_end(),
@@ -43,7 +40,7 @@ impl Shares {
 impl Share {
     /// Adds the share to `noted` if its queue is long.
     pub fn note(&self, rule: SpillRule, noted: &mut Vec<Arc<str>>) {
-        if (self.queue.is_long(rule) || self.stranded_since_ms != 0)
+        if (self.queue.is_long(rule) || self.has_parked() || self.is_search_due(rule))
             && noted.last() != Some(&self.text)
         {
             noted.push(Arc::clone(&self.text));
@@ -54,7 +51,7 @@ impl Share {
     pub fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
         self.queue
             .has_step(|| self.demand(rule, now_ms), rule, now_ms)
-            || self.stranded_since(rule, now_ms) != self.stranded_since_ms
+            || self.parking_step(rule, now_ms).is_some()
     }
 
     fn demand(&self, rule: SpillRule, now_ms: u64) -> Demand {
@@ -73,20 +70,12 @@ impl Share {
 
     fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
         let mut waiting = self.returned.waiting().len();
-        let has_room = self.limits.overflow() == Overflow::DropOld || rule.head_kib > 0;
-        if has_room && self.stranded_since_ms != 0 && now_ms >= self.stranded_since_ms + STRANDED_MS
+        // Without new chunks, they need free memory or a cut.
+        if rule.chunk_copies > 0 || rule.head_kib > 0 || self.limits.overflow() == Overflow::DropOld
         {
             waiting -= self.stranded(now_ms);
         }
-        !self.is_read() || waiting <= self.waiting_max(rule)
-    }
-
-    fn stranded_since(&self, rule: SpillRule, now_ms: u64) -> u64 {
-        match self.stranded_since_ms {
-            _ if self.stranded(now_ms) <= self.waiting_max(rule) / 2 => 0,
-            0 if self.queue.has_chunks() => now_ms,
-            since_ms => since_ms,
-        }
+        !self.is_read() || waiting <= (rule.passed_max / self.lanes().max(1)) as usize
     }
 
     /// An upper bound for the number of stranded messages.
@@ -101,9 +90,5 @@ impl Share {
             .filter(|one| one.node.is_some() && !hangs(one, now_ms));
         let refused = working.map(|one| self.returned.refusal_count(&one.client));
         refused.min().unwrap_or(0).min(waiting)
-    }
-
-    fn waiting_max(&self, rule: SpillRule) -> usize {
-        (rule.passed_max / self.lanes().max(1)) as usize
     }
 }

@@ -73,7 +73,7 @@ impl Shares {
             .with_counts(record.overflowed, record.behind_kept);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
-        share.stranded_since_ms = record.stranded_since_ms;
+        share.new_refusals = record.new_refusals;
         share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -151,7 +151,7 @@ impl Share {
             next_number: self.next_number,
             strategy: self.strategy.into(),
             assigned_ms: self.assigned_ms,
-            stranded_since_ms: self.stranded_since_ms,
+            new_refusals: self.new_refusals,
             lane: self.lane,
         }
     }

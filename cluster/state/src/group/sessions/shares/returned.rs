@@ -70,13 +70,21 @@ impl Returned {
         }
     }
 
-    /// Takes the oldest waiting message that one of these members has not refused.
-    pub fn take<'a>(&mut self, clients: impl Iterator<Item = &'a Client>) -> Option<u64> {
+    /// Takes the oldest waiting message that one of these members has not refused. Each takes only those below its number.
+    pub fn take<'a>(
+        &mut self,
+        mut clients: impl Iterator<Item = (&'a Client, u64)>,
+    ) -> Option<u64> {
         self.tracks = None;
         if self.refused.is_empty() {
-            return self.waiting.pop_first();
+            let first = *self.waiting.first()?;
+            return clients
+                .any(|(_, end)| first < end)
+                .then(|| self.waiting.pop_first())?;
         }
-        let sequence = clients.filter_map(|client| self.first_for(client)).min()?;
+        let sequence = clients
+            .filter_map(|(client, end)| self.first_for(client).filter(|first| *first < end))
+            .min()?;
         self.waiting.take(&sequence)
     }
 
@@ -153,13 +161,25 @@ impl Returned {
         }
     }
 
-    /// Replaces the sequences of all messages.
-    pub fn renumber(&mut self, new: impl Fn(u64) -> Option<u64>) {
-        for all in self.refused.values_mut().chain([&mut self.waiting]) {
-            *all = all.iter().copied().filter_map(&new).collect();
+    /// Replaces the sequences below `end`. It takes time linear in their number.
+    pub fn renumber(&mut self, end: u64, new: impl Fn(u64) -> Option<u64>) {
+        self.tracks.take_if(|_| self.waiting.last() < Some(&end));
+        if let Some(tracks) = &mut self.tracks {
+            let old = self.waiting.range(..end).copied();
+            old.clone().for_each(|sequence| tracks.remove(sequence));
+            old.filter_map(&new)
+                .for_each(|sequence| tracks.insert(sequence));
         }
-        self.refused_below.clear();
-        self.tracks = None;
+        for all in self.refused.values_mut().chain([&mut self.waiting]) {
+            let later = all.split_off(&end);
+            let renumbered = std::mem::replace(all, later).into_iter().filter_map(&new);
+            if all.is_empty() {
+                *all = renumbered.collect();
+            } else {
+                all.extend(renumbered);
+            }
+        }
+        self.refused_below.retain(|_, below| *below >= end);
     }
 }
 

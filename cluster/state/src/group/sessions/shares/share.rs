@@ -52,8 +52,8 @@ pub(super) struct Share {
     pub turn: usize,
     /// With `WaitSticky`, the state time at which a message was last assigned.
     pub assigned_ms: u64,
-    /// The state time since which many messages have been stranded, or 0: see `paging`.
-    pub stranded_since_ms: u64,
+    /// The refusals since the last search for messages to park: see `parking`.
+    pub new_refusals: u64,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -111,7 +111,7 @@ impl Share {
             strategy: ShareStrategy::InTurn,
             turn: 0,
             assigned_ms: 0,
-            stranded_since_ms: 0,
+            new_refusals: 0,
             keys: OutboxKeys::default(),
             version,
             lane: None,
@@ -188,7 +188,9 @@ impl Share {
     }
 
     pub fn has_waiting(&self) -> bool {
-        !self.returned.waiting().is_empty() || self.queue.sent_end() < self.queue.end()
+        !self.returned.waiting().is_empty()
+            || self.queue.sent_end() < self.queue.end()
+            || self.has_parked()
     }
 
     /// The members with capacity, in round-robin order. Takes linear time if no member has capacity.
@@ -200,11 +202,7 @@ impl Share {
 
     /// Chooses the member for a message, among those that have capacity and have not refused it.
     pub fn chosen(&self, sequence: u64) -> Option<usize> {
-        let is_willing = |at: &usize| {
-            !self
-                .returned
-                .is_refused_by(sequence, &self.members[*at].client)
-        };
+        let is_willing = |at: &usize| self.may_take(&self.members[*at], sequence);
         let mut open = self.with_capacity().filter(is_willing);
         match self.strategy {
             ShareStrategy::LeastInflight => open.min_by_key(|at| self.members[*at].load()),
@@ -213,23 +211,35 @@ impl Share {
             }
             ShareStrategy::WaitByTopic | ShareStrategy::WaitSticky => self
                 .member_of(sequence)
-                .filter(|at| self.members[*at].has_capacity()),
+                .filter(|at| self.is_open_for(*at, sequence)),
             ShareStrategy::InTurn => open.next(),
         }
+    }
+
+    /// Tells whether a member has not refused this message, and would pass no parked one with it.
+    pub fn may_take(&self, member: &Member, sequence: u64) -> bool {
+        sequence < self.queue.end_for(&member.client)
+            && !self.returned.is_refused_by(sequence, &member.client)
+    }
+
+    pub fn is_open_for(&self, at: usize, sequence: u64) -> bool {
+        self.members[at].has_capacity() && self.may_take(&self.members[at], sequence)
     }
 
     /// Takes the next waiting message that has not expired, and that a member with capacity has not refused.
     fn take_waiting(&mut self, context: &mut ShareContext<'_>) -> Option<u64> {
         loop {
             let open = self.members.iter().filter(|member| member.has_capacity());
-            let sequence = self
-                .returned
-                .take(open.map(|member| &member.client))
-                .or_else(|| {
-                    let next = self.queue.sent_end();
-                    self.queue.note_sent(next + 1);
-                    (next < self.queue.head_end()).then_some(next)
-                })?;
+            let mut open = open.map(|member| (&member.client, self.queue.end_for(&member.client)));
+            let sequence = if let Some(sequence) = self.returned.take(open.clone()) {
+                sequence
+            } else {
+                let next = self.queue.sent_end();
+                let is_taken = !self.has_parked() || open.any(|(_, end)| next < end);
+                (is_taken && next < self.queue.head_end()).then_some(())?;
+                self.queue.note_sent(next + 1);
+                next
+            };
             match self.message(sequence) {
                 Some(message) if !message.is_expired(context.now_ms) => return Some(sequence),
                 Some(_) => self.done(sequence, Fate::Expired, context.counts),
@@ -279,6 +289,7 @@ impl Share {
                     }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
+                        self.new_refusals += u64::from(context.level >= FeatureLevel::CHUNKS);
                         let last = if fate == Fate::Refused {
                             Fate::Denied
                         } else {
@@ -355,14 +366,15 @@ impl Share {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
         self.turn -= usize::from(self.turn > at);
-        self.returned.forget_member(&former.client);
-        for sequence in self.returned.refused_by_all(self.members.len()) {
-            self.done(sequence, Fate::Denied, counts);
-        }
+        self.forget_refusals(&former.client, counts);
     }
 
     /// Finishes a move, whether the chosen member's session has taken the message or not.
     pub fn moved(&mut self, outcome: &MovedCopy, one: &Move, context: &mut ShareContext<'_>) {
+        if !outcome.taken && context.level >= FeatureLevel::CHUNKS {
+            // A running backup knows this message by its address.
+            self.queue.pin(one.sequence);
+        }
         match outcome.taken {
             true => self.done(one.sequence, Fate::Handed, context.counts),
             false => self.give_back(one.sequence, Fate::Denied, context.counts),

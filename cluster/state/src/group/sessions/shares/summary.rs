@@ -41,7 +41,9 @@ impl Share {
             connected,
             away: self.members.len() - connected,
             messages: self.queue.len().into(),
-            waiting: unsent + self.returned.waiting().len() as u64,
+            waiting: unsent
+                + self.queue.parked_size().copies
+                + self.returned.waiting().len() as u64,
             bytes: self.queue.bytes(),
             overflowed: self.queue.overflowed(),
             is_nearly_full: is_nearly_full(&self.queue, &self.limits),

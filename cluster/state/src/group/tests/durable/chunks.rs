@@ -16,10 +16,10 @@ const RULE: SpillRule = SpillRule {
     free_mib: 0,
     head_kib: 0,
 };
-const SHARE: &str = "$share/jobs/a/#";
-const ALL: PageSize = PageSize::new(usize::MAX, u64::MAX);
+pub(super) const SHARE: &str = "$share/jobs/a/#";
+pub(super) const ALL: PageSize = PageSize::new(usize::MAX, u64::MAX);
 
-fn limits(messages: u32, overflow: Overflow) -> QueueLimits {
+pub(super) fn limits(messages: u32, overflow: Overflow) -> QueueLimits {
     QueueLimits {
         messages,
         bytes: u64::MAX,
@@ -29,11 +29,11 @@ fn limits(messages: u32, overflow: Overflow) -> QueueLimits {
     }
 }
 
-fn roomy() -> QueueLimits {
+pub(super) fn roomy() -> QueueLimits {
     limits(u32::MAX, Overflow::DropOld)
 }
 
-fn spilling() -> Rig {
+pub(super) fn spilling() -> Rig {
     Rig {
         spill: Some(RULE),
         now_ms: 1,
@@ -41,7 +41,7 @@ fn spilling() -> Rig {
     }
 }
 
-fn numbered(number: u32, bytes: usize, expiry_ms: Option<u64>) -> Enqueue {
+pub(super) fn numbered(number: u32, bytes: usize, expiry_ms: Option<u64>) -> Enqueue {
     let message = Publication {
         topic: format!("a/{number}").into(),
         qos: 1,
@@ -55,12 +55,12 @@ fn numbered(number: u32, bytes: usize, expiry_ms: Option<u64>) -> Enqueue {
     }
 }
 
-fn number_of(copy: &QueuedCopy) -> u32 {
+pub(super) fn number_of(copy: &QueuedCopy) -> u32 {
     let topic = copy.message.as_ref().unwrap().publication().unwrap().topic;
     str::from_utf8(&topic[2..]).unwrap().parse().unwrap()
 }
 
-fn delivered(sequence: u64) -> SettledRun {
+pub(super) fn delivered(sequence: u64) -> SettledRun {
     SettledRun {
         first: sequence,
         count: 1,
@@ -148,7 +148,7 @@ impl Rig {
     }
 
     /// Does what the leader's sweep would do. It must come to rest.
-    fn sweep(&mut self) {
+    pub(super) fn sweep(&mut self) {
         for _ in 0..100 {
             let sessions = self.state.sessions();
             let due = DropExpired {
@@ -163,7 +163,7 @@ impl Rig {
         panic!("the sweep finds work for ever");
     }
 
-    fn cut(&mut self, measure: Measure, bytes: u64) {
+    pub(super) fn cut(&mut self, measure: Measure, bytes: u64) {
         self.run(
             A,
             Command::GiveWay(GiveWay {
@@ -176,10 +176,6 @@ impl Rig {
     }
 
     fn member(&mut self, client: &'static str, epoch: u64) {
-        self.member_by(ShareStrategy::WaitByTopic, client, epoch);
-    }
-
-    fn member_by(&mut self, strategy: ShareStrategy, client: &'static str, epoch: u64) {
         let join = JoinShare {
             share: SHARE.into(),
             client: client.into(),
@@ -189,7 +185,7 @@ impl Rig {
             durable: true,
             counts_open: true,
             limits: Some(roomy()),
-            strategy: strategy.into(),
+            strategy: ShareStrategy::WaitByTopic.into(),
             ..JoinShare::default()
         };
         self.run(A, Command::JoinShare(join));
@@ -217,10 +213,6 @@ impl Rig {
 
     /// Lets a member work until it gets nothing more.
     fn work(&mut self, client: &'static str) -> Vec<u32> {
-        self.work_on(client, |_| true)
-    }
-
-    fn work_on(&mut self, client: &'static str, may_read: fn(u32) -> bool) -> Vec<u32> {
         let mut done = Vec::new();
         while let Some(job) = self
             .state
@@ -229,17 +221,12 @@ impl Rig {
             .page(SHARE.as_bytes(), client.as_bytes(), 2, 0, ALL)
             .first()
         {
-            let mut run = delivered(job.sequence);
-            if may_read(number_of(job)) {
-                done.push(number_of(job));
-            } else {
-                run.set_fate(Fate::Refused);
-            }
+            done.push(number_of(job));
             let sessions = vec![SettledSession {
                 client: client.into(),
                 epoch: 2,
                 share: SHARE.into(),
-                runs: vec![run],
+                runs: vec![delivered(job.sequence)],
                 ..SettledSession::default()
             }];
             self.run(A, Command::Settle(Settle { sessions }));
@@ -424,54 +411,6 @@ fn a_hung_member_pulls_no_backlog_into_memory_and_loses_its_topics() {
     done.extend(rig.work("fast"));
     done.sort_unstable();
     assert!(done.into_iter().eq(3..200));
-}
-
-#[test]
-fn jobs_that_only_an_offline_or_hung_member_may_read_do_not_block_the_others() {
-    for strategy in [ShareStrategy::InTurn, ShareStrategy::WaitByTopic] {
-        for is_hung in [false, true] {
-            let mut rig = spilling().with_jobs(200);
-            rig.member_by(strategy, "even", 2);
-            if is_hung {
-                rig.member_by(strategy, "fast", 2);
-            }
-            let mut done = rig.work_on("even", |number| number % 2 == 0);
-            for pause_ms in [11_000, 45_000, 16_000] {
-                assert!(done.len() < 30, "the member may return");
-                rig.now_ms += pause_ms;
-                rig.state = rig.restored();
-                rig.run(A, Command::DropExpired(DropExpired::default()));
-                rig.sweep();
-                done.extend(rig.work_on("even", |number| number % 2 == 0));
-            }
-            assert!(done.len() >= 97, "{strategy:?}: {done:?}");
-            if !is_hung {
-                rig.member_by(strategy, "fast", 2);
-            }
-            done.extend(rig.work("fast"));
-            done.sort_unstable();
-            assert!(done.into_iter().eq(0..200));
-        }
-    }
-}
-
-#[test]
-fn a_shortage_of_memory_drops_refused_jobs_and_no_new_ones() {
-    let mut rig = spilling().with_jobs(200);
-    rig.member_by(ShareStrategy::InTurn, "even", 2);
-    rig.work_on("even", |number| number % 2 == 0);
-    rig.now_ms += 60_000;
-    rig.sweep();
-    rig.work_on("even", |number| number % 2 == 0);
-    rig.cut(Measure::Resident, 2_000);
-    assert!((1..50).contains(&rig.state.backlog().copies));
-    for number in 200..240 {
-        rig.enqueue(Enqueue {
-            share: SHARE.into(),
-            ..numbered(number, 100, None)
-        });
-    }
-    assert_eq!(rig.work("even")[..3], [200, 201, 202]);
 }
 
 #[test]

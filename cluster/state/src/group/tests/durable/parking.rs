@@ -1,0 +1,265 @@
+//! Tests of shared queues whose members may read different jobs.
+
+use flotte_proto::{DropExpired, JoinShare, LeaveShare, Measure, ShareStrategy};
+use proptest::prelude::*;
+
+use super::chunks::{ALL, SHARE, delivered, limits, number_of, numbered, roomy, spilling};
+use super::*;
+
+const STRATEGIES: [ShareStrategy; 3] = [
+    ShareStrategy::InTurn,
+    ShareStrategy::WaitByTopic,
+    ShareStrategy::WaitSticky,
+];
+
+/// Each member may read the jobs whose number leaves its place as the remainder.
+struct Team {
+    rig: Rig,
+    strategy: ShareStrategy,
+    limits: QueueLimits,
+    epochs: Vec<u64>,
+    done: Vec<Vec<u32>>,
+    published: u32,
+}
+
+impl Team {
+    /// All members are away.
+    fn new(rig: Rig, members: usize, strategy: ShareStrategy, limits: QueueLimits) -> Self {
+        let mut team = Self {
+            rig,
+            strategy,
+            limits,
+            epochs: vec![0; members],
+            done: vec![Vec::new(); members],
+            published: 0,
+        };
+        for member in 0..members {
+            team.come(member);
+            team.go(member, false);
+        }
+        team
+    }
+
+    /// Member 0 keeps up with 200 jobs, and member 1 is away.
+    fn after_an_outage(rig: Rig, limits: QueueLimits, expiry_ms: fn(u32) -> Option<u64>) -> Self {
+        let mut team = Self::new(rig, 2, ShareStrategy::InTurn, limits);
+        team.come(0);
+        for number in 0..200 {
+            team.publish(1, expiry_ms(number));
+            team.work(0, 1);
+        }
+        team
+    }
+
+    fn come(&mut self, member: usize) {
+        self.epochs[member] += 1;
+        let join = JoinShare {
+            share: SHARE.into(),
+            client: member.to_string().into(),
+            epoch: self.epochs[member],
+            options: 1,
+            window: 3,
+            durable: true,
+            counts_open: true,
+            limits: Some(self.limits),
+            strategy: self.strategy.into(),
+            ..JoinShare::default()
+        };
+        self.rig.run(A, Command::JoinShare(join));
+    }
+
+    fn go(&mut self, member: usize, ended: bool) {
+        let leave = LeaveShare {
+            share: SHARE.into(),
+            client: member.to_string().into(),
+            epoch: self.epochs[member],
+            ended,
+            ..LeaveShare::default()
+        };
+        self.rig.run(A, Command::LeaveShare(leave));
+    }
+
+    fn publish(&mut self, count: u32, expiry_ms: Option<u64>) {
+        for _ in 0..count {
+            self.rig.enqueue(Enqueue {
+                share: SHARE.into(),
+                ..numbered(self.published, 100, expiry_ms)
+            });
+            self.published += 1;
+        }
+    }
+
+    /// Settles a member's window up to this many times. Returns whether it had a job.
+    fn work(&mut self, member: usize, turns: usize) -> bool {
+        let (client, epoch) = (member.to_string(), self.epochs[member]);
+        for turn in 0..turns {
+            let mut runs = Vec::new();
+            for job in self.rig.state.sessions().shares().page(
+                SHARE.as_bytes(),
+                client.as_bytes(),
+                epoch,
+                0,
+                ALL,
+            ) {
+                let mut run = delivered(job.sequence);
+                if number_of(&job) as usize % self.done.len() == member {
+                    self.done[member].push(number_of(&job));
+                } else {
+                    run.set_fate(Fate::Refused);
+                }
+                runs.push(run);
+            }
+            if runs.is_empty() {
+                return turn > 0;
+            }
+            let sessions = vec![SettledSession {
+                client: client.clone().into(),
+                epoch,
+                share: SHARE.into(),
+                runs,
+                ..SettledSession::default()
+            }];
+            self.rig.run(A, Command::Settle(Settle { sessions }));
+        }
+        true
+    }
+
+    fn wait(&mut self) {
+        self.rig.now_ms += 11_000;
+        self.rig
+            .run(A, Command::DropExpired(DropExpired::default()));
+        self.rig.sweep();
+    }
+
+    fn catch_up(&mut self) -> Vec<u32> {
+        self.come(1);
+        self.work(1, usize::MAX);
+        self.done[1].clone()
+    }
+}
+
+fn odd(from: u32) -> Vec<u32> {
+    (from..200).filter(|number| number % 2 == 1).collect()
+}
+
+#[test]
+fn the_jobs_of_an_offline_or_hung_member_take_no_memory_and_block_nobody() {
+    for (strategy, is_hung) in STRATEGIES
+        .into_iter()
+        .flat_map(|one| [(one, false), (one, true)])
+    {
+        let mut team = Team::new(spilling(), 2, strategy, limits(u32::MAX, Overflow::Refuse));
+        team.publish(200, None);
+        team.come(0);
+        if is_hung {
+            team.come(1);
+            team.work(0, usize::MAX);
+            team.wait();
+        }
+        team.work(0, usize::MAX);
+        assert!(team.done[0].len() >= 97, "{strategy:?}");
+        assert!(team.rig.state.backlog().copies < 30, "{strategy:?}");
+        team.rig.state = team.rig.restored();
+        team.go(1, false);
+        team.work(0, usize::MAX);
+        assert_eq!(team.catch_up(), odd(0), "{strategy:?}");
+        assert_eq!(team.rig.state.backlog().disk_bytes, 0);
+    }
+}
+
+#[test]
+fn a_member_that_catches_up_holds_up_nobody() {
+    let mut team = Team::after_an_outage(spilling(), roomy(), |_| None);
+    team.come(1);
+    for _ in 0..100 {
+        team.publish(1, None);
+        team.work(0, 1);
+    }
+    assert_eq!(team.done[0].len(), 150);
+    assert!(team.rig.state.backlog().copies < 30);
+}
+
+#[test]
+fn limits_cost_the_oldest_parked_jobs() {
+    let mut team = Team::after_an_outage(spilling(), limits(50, Overflow::DropOld), |_| None);
+    assert_eq!((team.done[0].len(), team.catch_up()), (100, odd(96)));
+    let mut team = Team::after_an_outage(spilling(), limits(48, Overflow::Refuse), |_| None);
+    assert_eq!(team.catch_up(), odd(0)[..48]);
+    let mut team = Team::after_an_outage(spilling(), roomy(), |_| None);
+    team.rig.cut(Measure::Resident, 0);
+    team.rig.cut(Measure::Whole, 20 * 233);
+    assert_eq!(team.catch_up(), odd(160));
+}
+
+#[test]
+fn parked_jobs_expire_and_end_with_their_only_reader() {
+    let mut team = Team::after_an_outage(spilling(), roomy(), |number| {
+        (number % 4 == 1 || number >= 160).then_some(5_000)
+    });
+    team.wait();
+    let held = team.rig.state.backlog();
+    assert!(
+        (40..=44).contains(&(held.copies + held.chunks.copies)) && held.copies < 20,
+        "{held:?}"
+    );
+    assert!(team.catch_up().into_iter().eq((3..160).step_by(4)));
+    let mut team = Team::after_an_outage(spilling(), roomy(), |_| Some(5_000));
+    team.wait();
+    assert_eq!(team.rig.state.backlog().disk_bytes, 0);
+    let mut team = Team::after_an_outage(spilling(), roomy(), |_| None);
+    team.go(1, true);
+    assert_eq!(team.rig.state.backlog().disk_bytes, 0);
+}
+
+#[test]
+fn a_backup_has_parked_jobs_in_their_places() {
+    let [with, without] = [
+        spilling(),
+        Rig {
+            spill: None,
+            ..spilling()
+        },
+    ]
+    .map(|rig| {
+        let mut team = Team::after_an_outage(rig, roomy(), |_| None);
+        team.come(1);
+        team.publish(50, None);
+        team.rig.backup()
+    });
+    assert_eq!(with, without);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn each_job_reaches_its_reader_once_and_restarts_change_nothing(
+        events in prop::collection::vec((0..12u8, 0..3usize, 1..20u32), 40..100),
+        strategy in prop::sample::select(&STRATEGIES[..]),
+    ) {
+        let mut teams = [spilling(), spilling()].map(|rig| Team::new(rig, 3, strategy, roomy()));
+        for (kind, member, count) in events {
+            for team in &mut teams {
+                match kind {
+                    0 => team.go(member, false),
+                    1 => team.wait(),
+                    2..4 => team.come(member),
+                    4..7 => team.publish(count, None),
+                    _ => drop(team.work(member % 2, count as usize)),
+                }
+            }
+            teams[1].rig.state = teams[1].rig.restored();
+            prop_assert_eq!(teams[0].rig.state.records().unwrap(), teams[1].rig.state.records().unwrap());
+        }
+        let [mut team, _] = teams;
+        (0..3).for_each(|member| team.go(member, false));
+        team.come(2);
+        team.work(2, usize::MAX);
+        prop_assert!(team.done[2].iter().copied().eq((2..team.published).step_by(3)), "{:?}", team.done[2]);
+        (0..2).for_each(|member| team.come(member));
+        while (0..3).any(|member| team.work(member, 5)) {}
+        let mut done = team.done.concat();
+        done.sort_unstable();
+        prop_assert!(done.into_iter().eq(0..team.published));
+    }
+}
