@@ -1,10 +1,9 @@
 //! Decides when a connection stops reading from its socket. TCP then slows the client down.
 
-use flotte_mqtt::{PacketType, QoS};
+use flotte_mqtt::PacketType;
 use futures::future::LocalBoxFuture;
 
 use super::Connection;
-use crate::router::Full;
 
 impl Connection {
     pub(super) fn may_read(&self) -> bool {
@@ -43,18 +42,6 @@ impl Connection {
     /// Tells whether the next packet is a PUBLISH that would overtake an outbox message of a previous connection.
     pub(super) fn is_behind_outbox(&self) -> bool {
         self.waiting.is_behind_outbox() && self.input.begins_with(PacketType::Publish)
-    }
-
-    /// Stops reading until a destination can take another message of this QoS.
-    pub(super) fn wait_for_destination(&mut self, full: Full, qos: QoS) {
-        let cluster = self.worker.shared.cluster().clone();
-        let patience = self.worker.shared.router.patience(qos);
-        self.wait_for_capacity(Box::pin(async move {
-            match full {
-                Full::Link(link, class) => cluster.link_capacity(link, class).await,
-                Full::Group(group, class) => cluster.group_capacity(group, class, patience).await,
-            }
-        }));
     }
 
     /// Stops reading until `capacity` resolves.

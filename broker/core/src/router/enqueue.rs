@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
-use flotte_cluster::link::SizeClass;
 use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin};
 use flotte_config::durability::Ack;
 use flotte_mqtt::QoS;
@@ -13,6 +12,7 @@ use flotte_otlp::Outcome;
 
 use super::completion::Completion;
 use super::matched::{Matched, MatchedShare};
+use super::publish::Full;
 use super::sinks::Groups;
 use super::{Outgoing, Router};
 use crate::metrics::Count;
@@ -95,15 +95,16 @@ impl Router {
             && self.durability.ack_of(&message.topic) == Ack::Local
     }
 
-    /// Hands a message to the groups with matching durable sessions or sinks. Returns the group and size class of a full queue, if any.
+    /// Hands a message to the groups with matching durable sessions or sinks. Adds the full ones to `full`.
     pub(super) fn enqueue_in_groups(
         &self,
         message: &Outgoing,
         matched: &Matched,
         ForGroups { completion, origin }: ForGroups<'_>,
-    ) -> Option<(GroupId, SizeClass)> {
+        full: &mut Vec<Full>,
+    ) {
         if matched.groups.is_empty() && matched.sinks.is_empty() {
-            return None;
+            return;
         }
         let is_reliable = message.route_qos() > QoS::AtMostOnce;
         let skipped = matched
@@ -117,7 +118,9 @@ impl Router {
         let wanting = wanting.filter(|(_, wants_all)| is_reliable || *wants_all);
         let mut groups = Groups::from_iter(wanting.map(|(group, _)| (*group, None)));
         matched.add_lanes(message, &mut groups);
-        groups.first()?;
+        if groups.is_empty() {
+            return;
+        }
         // A publisher whose own subscription has No Local does not hear "no subscribers".
         let is_in_doubt = matched.has_only_owner() && !matched.is_own;
         if let Some(completion) = completion.filter(|_| is_in_doubt) {
@@ -134,7 +137,7 @@ impl Router {
             share: Bytes::new(),
             sinks: None,
         };
-        let mut full = None;
+
         for (group, sinks) in groups {
             let completion = completion.map(|completion| {
                 completion.add();
@@ -161,9 +164,8 @@ impl Router {
                 }
             };
             let class = self.cluster().enqueue(group, enqueue, progress, done);
-            full = class.map(|class| (group, class)).or(full);
+            full.extend(class.map(|class| Full::Group(group, class)));
         }
-        full
     }
 }
 

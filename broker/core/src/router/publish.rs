@@ -27,8 +27,8 @@ use crate::session::{mark_dirty, now_ms};
 pub struct PublishOutcome {
     /// At least one subscription matched.
     pub matched: bool,
-    /// A destination is full. Stop reading from this publisher until there is room.
-    pub full: Option<Full>,
+    /// The publisher must wait for these: see [`Router::capacity`].
+    pub full: Vec<Full>,
     /// The message was dropped: see [`Router::is_overtaken`].
     pub is_overtaken: bool,
 }
@@ -43,6 +43,24 @@ pub enum Full {
 }
 
 impl Router {
+    /// Resolves when each of these destinations has had room for a message of this QoS. A publisher that waited for only one would
+    /// keep the others full, and their publishers would starve.
+    pub fn capacity(&self, full: Vec<Full>, qos: QoS) -> impl Future<Output = ()> + use<> {
+        let (cluster, patience) = (self.cluster().clone(), self.patience(qos));
+        async move {
+            let cluster = &cluster;
+            let each = full.into_iter().map(|full| async move {
+                match full {
+                    Full::Link(link, class) => cluster.link_capacity(link, class).await,
+                    Full::Group(group, class) => {
+                        cluster.group_capacity(group, class, patience).await
+                    }
+                }
+            });
+            futures::future::join_all(each).await;
+        }
+    }
+
     /// Matches and routes a message without a connection's match cache.
     pub fn publish_once(
         self: &Arc<Self>,
@@ -138,13 +156,11 @@ impl Router {
         let origin = message.origin;
         let early = early.inspect(|_| Count::ACKED_EARLY.add(1));
         let for_groups = early.unwrap_or(ForGroups { completion, origin });
-        if let Some((group, class)) = self.enqueue_in_groups(message, matched, for_groups) {
-            outcome.full = Some(Full::Group(group, class));
-        }
+        self.enqueue_in_groups(message, matched, for_groups, &mut outcome.full);
         for share in &matched.shares {
             if let Some(group) = share.queue_group(message.route_qos()) {
                 if let Some(class) = self.enqueue_shared(message, share, group, for_groups) {
-                    outcome.full = Some(Full::Group(group, class));
+                    outcome.full.push(Full::Group(group, class));
                 }
                 continue;
             }
@@ -299,7 +315,7 @@ impl Router {
 impl PublishOutcome {
     fn note(&mut self, pushed: Pushed, node: NodeRef) {
         if let Pushed::Full(class) = pushed {
-            self.full = Some(Full::Link(node, class));
+            self.full.push(Full::Link(node, class));
         }
     }
 }

@@ -25,6 +25,8 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 /// Backpressure thresholds for one group. Callers wait at either threshold, and resume at half of both.
 const FULL_BYTES: usize = 2 << 20;
 const FULL_COMMANDS: usize = 1 << 17;
+/// After this many answers, they resume anywhere below the thresholds. Other callers may keep the queue above half for ever.
+const ANSWERS_MAX: u32 = 8;
 /// A backlog counts as moving if it has at least `BACKLOG_BYTES` and the last reply is newer than `MOVING`.
 const BACKLOG_BYTES: usize = 256 << 10;
 const MOVING: Duration = Duration::from_secs(3);
@@ -73,6 +75,8 @@ struct State {
     taken: Pending,
     /// Whether a caller found the queue full and may be waiting for capacity.
     was_full: bool,
+    /// The answers since then.
+    answers: u32,
     /// When the group last applied a batch.
     answered_at: Option<Instant>,
     /// When a command last came while none was pending.
@@ -145,8 +149,9 @@ impl Queue {
         }
         state.taken = core.pending();
         let Pending { commands, bytes } = state.pending();
-        if state.was_full && commands <= FULL_COMMANDS / 2 && bytes <= FULL_BYTES / 2 {
-            state.was_full = false;
+        let part = if state.answers < ANSWERS_MAX { 2 } else { 1 };
+        if state.was_full && commands < FULL_COMMANDS / part && bytes < FULL_BYTES / part {
+            (state.was_full, state.answers) = (false, 0);
             self.capacity.wake();
         }
     }
@@ -161,7 +166,9 @@ impl Queue {
     }
 
     pub fn note_answer(&self) {
-        self.state.lock().answered_at = Some(Instant::now());
+        let mut state = self.state.lock();
+        state.answered_at = Some(Instant::now());
+        state.answers = state.answers.saturating_add(state.was_full.into());
     }
 
     pub fn has_moving_backlog(&self) -> bool {
@@ -182,7 +189,7 @@ impl Queue {
         busy_since.is_some_and(|since| since.elapsed() >= MOVING) && self.is_stalled()
     }
 
-    /// Resolves when a full queue has drained to half, or is closed.
+    /// Resolves when a full queue has room again, or is closed.
     pub async fn capacity(&self) {
         self.capacity.until(|| !self.state.lock().was_full).await;
     }
@@ -271,6 +278,23 @@ mod tests {
             BatchStream::Usual,
         ));
         capacity.await;
+    }
+
+    #[tokio::test]
+    async fn callers_resume_although_others_keep_the_queue_above_half() {
+        let (queue, mut held) = (Queue::default(), core());
+        let command = Bytes::from(vec![0; COMMAND_BYTES]);
+        push(&queue, 4, &command);
+        assert!(queue.is_full());
+        queue.drain_into(&mut core());
+        push(&queue, 3, &command);
+        let mut capacity = std::pin::pin!(queue.capacity());
+        for _ in 0..ANSWERS_MAX {
+            assert!(futures::poll!(&mut capacity).is_pending());
+            queue.note_answer();
+            queue.drain_into(&mut held);
+        }
+        assert!(futures::poll!(capacity).is_ready());
     }
 
     #[test]

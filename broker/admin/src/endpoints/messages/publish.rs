@@ -15,7 +15,7 @@ use flotte_cluster::wire::RetainResult;
 use flotte_config::Config;
 use flotte_core::metrics::Count;
 use flotte_core::router::{
-    AckTarget, Completion, DiskVerdict, Full, Outgoing, RetainRefusal, retain_command,
+    AckTarget, Completion, DiskVerdict, Outgoing, RetainRefusal, retain_command,
 };
 use flotte_core::session::flush_dirty;
 use flotte_core::state::Shared;
@@ -190,15 +190,7 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
     // A group that will never answer drops its reference. That must end the wait.
     drop((completion, message));
     // Hold the caller back, as a client is not read while a destination is full.
-    match outcome.full {
-        Some(Full::Link(link, lane)) => cluster.link_capacity(link, lane).await,
-        Some(Full::Group(group, lane)) => {
-            cluster
-                .group_capacity(group, lane, shared.router.patience(qos))
-                .await
-        }
-        None => {}
-    }
+    shared.router.capacity(outcome.full, qos).await;
     match enqueued.await.map_err(|_| Failure::Interrupted)? {
         ReasonCode::Success => Ok(outcome.matched),
         ReasonCode::NoMatchingSubscribers => Ok(false),

@@ -344,8 +344,8 @@ impl Connection {
         });
         let early = ticket.and_then(|_| self.ack_early(&message, &matched));
         let outcome = router.route_with(&message, &matched, completion.as_ref(), early);
-        if let Some(full) = outcome.full {
-            self.wait_for_destination(full, message.qos);
+        if !outcome.full.is_empty() {
+            self.wait_for_capacity(Box::pin(router.capacity(outcome.full, message.qos)));
         }
         match completion {
             // The connection has been taken over, and its kick is on the way.
