@@ -3,7 +3,7 @@
 
 use super::Outbound;
 use super::queue::Waiting;
-use super::window::{IdRange, Slot, Window};
+use super::window::{IdRange, Window};
 use crate::packet::{PacketId, QoS};
 use crate::session::message::Delivery;
 
@@ -115,7 +115,7 @@ impl Outbound {
             return true;
         };
         match brought_id(&waiting.delivery) {
-            Some(id) => holder_of(window, id).is_none(),
+            Some(id) => window.holder_of(id).is_none(),
             None => (window.len() as u64) < PLAIN_IDS,
         }
     }
@@ -154,7 +154,7 @@ impl Outbound {
         let window = self.flight.secondary()?;
         let sequence = match id.value() < FIRST_IN_BLOCKS {
             true => plain_holder_of(window, id)?,
-            false => holder_of(window, id)?,
+            false => window.holder_of(id)?,
         };
         let in_window = window.packet_id(sequence);
         self.flight.locate(in_window)
@@ -166,16 +166,9 @@ impl Outbound {
 }
 
 /// Only QoS 1 brings an id. Such a copy is held until its id is free.
-fn brought_id(copy: &Delivery) -> Option<PacketId> {
+pub(super) fn brought_id(copy: &Delivery) -> Option<PacketId> {
     let share = copy.share.as_ref().filter(|_| copy.qos == QoS::AtLeastOnce);
     share?.packet_id()
-}
-
-/// The sequence of the copy in flight that brought this id. Takes time linear in the window.
-fn holder_of(window: &Window, id: PacketId) -> Option<u64> {
-    let mut copies = window.published();
-    let (sequence, _) = copies.find(|(_, copy)| brought_id(copy) == Some(id))?;
-    Some(sequence)
 }
 
 /// The id of a copy that brings none.
@@ -185,11 +178,9 @@ fn plain_id(sequence: u64) -> PacketId {
 
 /// The sequence of the copy in flight that has this id from below the blocks. Takes time linear in the window.
 fn plain_holder_of(window: &Window, id: PacketId) -> Option<u64> {
-    let has_other_id =
-        |slot: &Slot| matches!(slot, Slot::Published(copy) if brought_id(copy).is_some());
     let mut slots = window.slots();
     let (sequence, _) =
-        slots.find(|(sequence, slot)| plain_id(*sequence) == id && !has_other_id(slot))?;
+        slots.find(|(sequence, slot)| plain_id(*sequence) == id && slot.brought_id().is_none())?;
     Some(*sequence)
 }
 

@@ -1,8 +1,9 @@
 //! The copies in flight, by sequence number. The packet id is derived from the sequence. So a new owner of a session resends with
 //! the same ids, although no id was stored.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use super::id_blocks::brought_id;
 use crate::packet::{PacketId, QoS};
 use crate::session::lazy_box::LazyBox;
 use crate::session::message::Delivery;
@@ -46,6 +47,13 @@ impl Slot {
         }
     }
 
+    pub(super) fn brought_id(&self) -> Option<PacketId> {
+        match self {
+            Self::Published(copy) => brought_id(copy),
+            _ => None,
+        }
+    }
+
     fn bytes(&self) -> usize {
         match self {
             Self::Published(copy) => copy.message.held_bytes(),
@@ -64,8 +72,16 @@ pub(super) struct Window {
     sent: u16,
     /// The total size of the unanswered copies.
     bytes: usize,
-    /// The unfinished copies, in the order of their sequences.
-    slots: LazyBox<VecDeque<(u64, Slot)>>,
+    copies: LazyBox<Copies>,
+}
+
+/// The unfinished copies.
+#[derive(Debug, Default)]
+struct Copies {
+    /// In the order of their sequences.
+    slots: VecDeque<(u64, Slot)>,
+    /// The sequences of those that have brought their packet id, by that id: see `id_blocks`.
+    brought: BTreeMap<u16, u64>,
 }
 
 impl Window {
@@ -75,7 +91,7 @@ impl Window {
             end: 0,
             sent: 0,
             bytes: 0,
-            slots: LazyBox::new(),
+            copies: LazyBox::new(),
         }
     }
 
@@ -85,7 +101,7 @@ impl Window {
 
     /// The number of copies in flight.
     pub(super) fn len(&self) -> usize {
-        self.slots.get().map_or(0, VecDeque::len)
+        self.list().map_or(0, VecDeque::len)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -94,7 +110,7 @@ impl Window {
 
     /// The first sequence in flight.
     pub(super) fn first_undone(&self) -> Option<u64> {
-        self.slots.get()?.front().map(|(sequence, _)| *sequence)
+        self.list()?.front().map(|(sequence, _)| *sequence)
     }
 
     /// One past the last sequence sent.
@@ -128,7 +144,7 @@ impl Window {
 
     /// The copies in flight with their sequences, in order.
     pub(super) fn slots(&self) -> impl Iterator<Item = &(u64, Slot)> {
-        self.slots.get().into_iter().flatten()
+        self.list().into_iter().flatten()
     }
 
     /// Marks all copies for resending on a new connection.
@@ -138,7 +154,7 @@ impl Window {
 
     /// The next sequence to resend, with its packet id and state.
     pub(super) fn next_resend(&self) -> Option<(u64, PacketId, &Slot)> {
-        let (sequence, slot) = self.slots.get()?.get(usize::from(self.sent))?;
+        let (sequence, slot) = self.list()?.get(usize::from(self.sent))?;
         Some((*sequence, self.packet_id(*sequence), slot))
     }
 
@@ -158,7 +174,10 @@ impl Window {
             "sent in order of sequence"
         );
         self.bytes += slot.bytes();
-        self.slots.made().push_back((sequence, slot));
+        if let Some(id) = slot.brought_id() {
+            self.copies.made().brought.insert(id.value(), sequence);
+        }
+        self.copies.made().slots.push_back((sequence, slot));
         self.end = sequence + 1;
         self.sent += 1;
     }
@@ -184,9 +203,14 @@ impl Window {
         self.place(sequence).map(|_| sequence)
     }
 
+    /// The sequence of the copy in flight that has brought this id.
+    pub(super) fn holder_of(&self, id: PacketId) -> Option<u64> {
+        self.copies.get()?.brought.get(&id.value()).copied()
+    }
+
     /// The state of a sequence that `sequence_of` returned.
     pub(super) fn slot(&self, sequence: u64) -> &Slot {
-        let found = self.slots.get().zip(self.place(sequence));
+        let found = self.list().zip(self.place(sequence));
         let (slots, at) = found.expect("the sequence is in flight");
         &slots[at].1
     }
@@ -204,7 +228,7 @@ impl Window {
     /// Releases a copy whose PUBREL was waiting, and returns the packet id for that PUBREL.
     pub(super) fn handle_recorded(&mut self, sequence: u64) -> Option<PacketId> {
         let at = self.place(sequence)?;
-        let (_, slot) = self.slots.get_mut()?.get_mut(at)?;
+        let (_, slot) = self.copies.get_mut()?.slots.get_mut(at)?;
         if !matches!(slot, Slot::Received) {
             return None;
         }
@@ -215,12 +239,12 @@ impl Window {
     /// Removes a finished copy, which frees its place. Returns the copy if its message was still held.
     pub(super) fn complete(&mut self, sequence: u64) -> Option<Delivery> {
         let at = self.place(sequence)?;
-        let slots = self.slots.get_mut()?;
+        let slots = &mut self.copies.get_mut()?.slots;
         let (_, previous) = slots.remove(at)?;
         if slots.is_empty() && slots.capacity() > IDLE_SLOTS {
-            self.slots.clear();
+            self.copies.clear();
         }
-        self.bytes -= previous.bytes();
+        self.forget(&previous);
         self.sent -= u16::from(at < usize::from(self.sent));
         held(previous)
     }
@@ -236,10 +260,24 @@ impl Window {
     pub(super) fn check_invariants(&self) {
         let bytes: usize = self.slots().map(|(_, slot)| slot.bytes()).sum();
         assert_eq!(self.bytes, bytes);
+        let brought = self
+            .slots()
+            .filter_map(|(sequence, slot)| Some((slot.brought_id()?.value(), *sequence)));
+        assert_eq!(
+            self.copies
+                .get()
+                .map(|all| all.brought.clone())
+                .unwrap_or_default(),
+            brought.collect()
+        );
         let sequences = || self.slots().map(|(sequence, _)| *sequence);
         assert!(sequences().is_sorted_by(|one, next| one < next));
         assert!(sequences().all(|one| one < self.end && !self.is_id_taken(one)));
         assert!(usize::from(self.sent) <= self.len());
+    }
+
+    fn list(&self) -> Option<&VecDeque<(u64, Slot)>> {
+        self.copies.get().map(|copies| &copies.slots)
     }
 
     /// The index of a sequence in `slots`.
@@ -248,16 +286,25 @@ impl Window {
         if self.first_undone()? == sequence {
             return Some(0);
         }
-        let slots = self.slots.get()?;
+        let slots = self.list()?;
         slots.binary_search_by_key(&sequence, |(one, _)| *one).ok()
     }
 
     /// `slot` must be an answered one.
     fn replace(&mut self, sequence: u64, slot: Slot) -> Slot {
         let at = self.place(sequence).expect("the sequence is in flight");
-        let previous = std::mem::replace(&mut self.slots.made()[at].1, slot);
-        self.bytes -= previous.bytes();
+        let previous = std::mem::replace(&mut self.copies.made().slots[at].1, slot);
+        self.forget(&previous);
         previous
+    }
+
+    fn forget(&mut self, slot: &Slot) {
+        self.bytes -= slot.bytes();
+        if let Some(copies) = self.copies.get_mut()
+            && let Some(id) = slot.brought_id()
+        {
+            copies.brought.remove(&id.value());
+        }
     }
 }
 
