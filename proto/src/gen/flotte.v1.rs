@@ -591,9 +591,65 @@ pub struct ChunkRecord {
     /// Not 0 if the chunk is parked in a shared queue. It then stands before the copies from this sequence number on.
     #[prost(uint64, tag = "4")]
     pub mark: u64,
-    /// The members that have refused all messages of a parked chunk, sorted.
-    #[prost(bytes = "bytes", repeated, tag = "5")]
-    pub refusers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The members that have refused messages of a parked chunk.
+    #[prost(message, repeated, tag = "6")]
+    pub refusers: ::prost::alloc::vec::Vec<ChunkRefuser>,
+    /// The member that all its messages waited for when it was made, if any. It has refused none of them.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub owner: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkRefuser {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub client: ::prost::bytes::Bytes,
+    #[prost(enumeration = "chunk_refuser::Extent", tag = "2")]
+    pub extent: i32,
+}
+/// Nested message and enum types in `ChunkRefuser`.
+pub mod chunk_refuser {
+    /// NONE: its refusals no longer count. PREFERRED: all messages for which the hash prefers it to the owner.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Extent {
+        None = 0,
+        Some = 1,
+        Preferred = 2,
+        All = 3,
+    }
+    impl Extent {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Some => "SOME",
+                Self::Preferred => "PREFERRED",
+                Self::All => "ALL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "SOME" => Some(Self::Some),
+                "PREFERRED" => Some(Self::Preferred),
+                "ALL" => Some(Self::All),
+                _ => None,
+            }
+        }
+    }
 }
 /// What a queue knows about a chunk without reading it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -614,6 +670,9 @@ pub struct ChunkSummary {
     /// The copies that expire, sorted by expiry and divided into about eight parts.
     #[prost(message, repeated, tag = "6")]
     pub bands: ::prost::alloc::vec::Vec<ExpiryBand>,
+    /// One bit for each hash slot that a parked chunk holds. Empty = unknown.
+    #[prost(fixed64, repeated, tag = "7")]
+    pub slots: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpiryBand {
@@ -3586,9 +3645,9 @@ pub struct QueueRecord {
     /// Since level 8, with WAIT_STICKY: the state time at which a message was last assigned.
     #[prost(uint64, tag = "75")]
     pub assigned_ms: u64,
-    /// Since level 10: the refusals since the last search for messages to park.
+    /// Since level 10: the messages that began to wait since the last search for messages to park.
     #[prost(uint64, tag = "95")]
-    pub new_refusals: u64,
+    pub new_waiting: u64,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
@@ -3646,6 +3705,9 @@ pub struct MemberRecord {
     /// Since level 10. The credit is what is left.
     #[prost(message, optional, tag = "11")]
     pub intake: ::core::option::Option<IntakeReport>,
+    /// Since level 10: how many parked chunks the member may pass, from the first one on.
+    #[prost(uint32, tag = "12")]
+    pub passed_chunks: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {
@@ -3826,6 +3888,9 @@ pub struct ChunkCopy {
     pub retain: bool,
     #[prost(uint32, repeated, tag = "6")]
     pub subscription_ids: ::prost::alloc::vec::Vec<u32>,
+    /// The members that have refused the message, as places in the list of its ChunkRecord.
+    #[prost(uint32, repeated, tag = "7")]
+    pub refusers: ::prost::alloc::vec::Vec<u32>,
 }
 /// Counts of copies by outcome, since the group was created.
 #[derive(Clone, PartialEq, ::prost::Message)]

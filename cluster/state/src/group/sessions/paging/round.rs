@@ -18,6 +18,8 @@ const IO_EFFORT: u32 = 64;
 /// The most effort for one queue, and for all. Loads go on beyond the second limit, because readers wait for them.
 const QUEUE_EFFORT_MAX: u32 = 8 * IO_EFFORT;
 const ROUND_EFFORT_MAX: u32 = 24 * IO_EFFORT;
+/// Parking leaves enough for a load and a spill.
+const PARKING_EFFORT_MAX: u32 = QUEUE_EFFORT_MAX - 2 * IO_EFFORT;
 
 #[derive(Debug)]
 pub struct Round {
@@ -40,7 +42,7 @@ pub struct Round {
 
 #[derive(Debug)]
 enum Io {
-    Write(ChunkFile),
+    Write(Vec<ChunkFile>),
     /// With the chunk that will be read next.
     Read(Arc<Chunk>, Option<Arc<Chunk>>),
 }
@@ -161,7 +163,7 @@ impl Round {
     pub fn run_io(&mut self) -> io::Result<()> {
         match self.io.take() {
             // After a failure the chunk stays in memory, and no snapshot succeeds without it.
-            Some(Io::Write(file)) => drop(file.flush()),
+            Some(Io::Write(files)) => files.iter().for_each(|file| drop(file.flush())),
             Some(Io::Read(chunk, next)) => {
                 self.content = Some(chunk.decode(chunk.file.load()?)?);
                 next.inspect(|next| next.file.read_ahead());
@@ -179,14 +181,16 @@ impl Round {
         apply: &mut Apply<'_>,
     ) -> io::Result<Progress> {
         match shares.parking_step(text, self.now_ms) {
-            Some(step) if self.queue_effort < QUEUE_EFFORT_MAX => {
+            Some(step) if self.queue_effort < PARKING_EFFORT_MAX => {
                 if let (ParkingStep::Unpark(_, chunk), None) = (&step, &self.content) {
                     self.io = Some(Io::Read(Arc::clone(chunk), None));
                 } else {
-                    let content = self.content.take().unwrap_or_default();
+                    let (content, created) =
+                        (self.content.take().unwrap_or_default(), self.created);
                     shares.run_parking(text, &step, content, apply, |data| self.create(data))?;
-                    (self.effort, self.queue_effort) =
-                        (self.effort + IO_EFFORT, self.queue_effort + IO_EFFORT);
+                    let effort = IO_EFFORT * (self.created - created).max(1);
+                    self.effort += effort;
+                    self.queue_effort = (self.queue_effort + effort).min(PARKING_EFFORT_MAX);
                 }
                 Ok(Progress::GoesOn)
             }
@@ -267,7 +271,11 @@ impl Round {
         let file = self
             .store
             .create(self.group, self.index, self.created, data);
-        (self.created, self.io) = (self.created + 1, Some(Io::Write(file.clone())));
+        self.created += 1;
+        match &mut self.io {
+            Some(Io::Write(files)) => files.push(file.clone()),
+            io => *io = Some(Io::Write(vec![file.clone()])),
+        }
         file
     }
 }

@@ -18,7 +18,7 @@ const BANDS: u64 = 8;
 const REWRITE_PART: u64 = 4;
 /// It waits this long for that, because the other copies may expire a moment later.
 const REWRITE_DELAY_MS: u64 = 2_000;
-/// The memory of a chunk without its bands: in its queue, in the store, and in two snapshots.
+/// The memory of a chunk without its bands and slots: in its queue, in the store, and in two snapshots.
 const MEMORY_BYTES: usize = 512;
 
 #[derive(Debug)]
@@ -31,6 +31,7 @@ impl Chunk {
     /// Returns the content and the summary for these copies. Fails if a payload cannot be read from its file.
     pub(super) fn encode<'a>(
         copies: impl Iterator<Item = &'a QueueEntry> + Clone,
+        mut refusers: impl Iterator<Item = Vec<u32>>,
     ) -> io::Result<(Bytes, ChunkSummary)> {
         // A buffer that grows would leave blocks of many sizes in the allocator.
         let sizes = copies
@@ -72,6 +73,7 @@ impl Chunk {
                 qos: copy.qos.into(),
                 retain: copy.retain,
                 subscription_ids: copy.ids().to_vec(),
+                refusers: refusers.next().unwrap_or_default(),
             };
             record.encode_length_delimited(&mut data)?;
         }
@@ -153,7 +155,8 @@ impl Chunk {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        (MEMORY_BYTES + size_of_val(&self.summary.bands[..])) as u64
+        (MEMORY_BYTES + size_of_val(&self.summary.bands[..]) + size_of_val(&self.summary.slots[..]))
+            as u64
     }
 }
 

@@ -106,8 +106,9 @@ impl Queue {
             refusers: record
                 .refusers
                 .iter()
-                .map(|client| client[..].into())
+                .map(|one| (one.client[..].into(), one.extent()))
                 .collect(),
+            owner: (!record.owner.is_empty()).then(|| record.owner[..].into()),
         };
         self.insert_parked(self.parked().len(), parked, counts);
     }

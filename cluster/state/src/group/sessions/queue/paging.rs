@@ -213,8 +213,10 @@ impl Queue {
         counts: &mut Counts,
         create: impl FnOnce(Bytes) -> ChunkFile,
     ) -> io::Result<()> {
-        let (data, summary) =
-            Chunk::encode(self.run(number).iter_from(places.start).take(places.len()))?;
+        let (data, summary) = Chunk::encode(
+            self.run(number).iter_from(places.start).take(places.len()),
+            std::iter::empty(),
+        )?;
         self.replace_by_chunk(
             number,
             places.start,

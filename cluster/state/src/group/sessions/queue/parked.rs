@@ -1,4 +1,4 @@
-//! Chunks inside the head of a shared queue. They hold messages that some members have refused, and that the others cannot take now.
+//! Chunks inside the head of a shared queue. They hold messages that wait for particular members, which cannot take them now.
 //!
 //! A *parked* copy has no sequence number. The *mark* of its chunk keeps the order: the chunk stands behind the copies with a lower
 //! number, and before all others. A mark is never less than the number of copies up to it, so the numbers suffice when a chunk returns.
@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_chunks::ChunkFile;
-use flotte_proto::{ChunkCopy, ChunkRecord, Fate};
+use flotte_proto::chunk_refuser::Extent;
+use flotte_proto::{ChunkCopy, ChunkRecord, ChunkRefuser, Fate};
 
 use super::chunk::entry_of;
 use super::{Chunk, Queue, Segment, Size};
@@ -23,8 +24,6 @@ pub(super) struct Parked {
     /// In the order of the queue. Never empty.
     chunks: VecDeque<ParkedChunk>,
     size: Size,
-    /// How many chunks each member has refused, from the first one on.
-    refused: BTreeMap<Client, usize>,
     /// How many chunks are due at each state time: see [`Chunk::due_ms`].
     due: BTreeMap<u64, usize>,
 }
@@ -33,8 +32,20 @@ pub(super) struct Parked {
 pub struct ParkedChunk {
     pub chunk: Arc<Chunk>,
     pub mark: u64,
-    /// The members that have refused all its messages, sorted.
-    pub refusers: Arc<[Client]>,
+    /// The members that have refused some of its messages. The file names them by their places here.
+    pub refusers: Arc<[(Client, Extent)]>,
+    /// The member that all its messages waited for when it was made.
+    pub owner: Option<Client>,
+}
+
+/// The content of a new [`ParkedChunk`].
+#[derive(Debug)]
+pub struct Parking {
+    /// The sequence of each copy, and the places of its refusers. Never empty.
+    pub copies: Vec<(u64, Vec<u32>)>,
+    pub refusers: Vec<(Client, Extent)>,
+    pub owner: Option<Client>,
+    pub slots: Vec<u64>,
 }
 
 impl ParkedChunk {
@@ -44,14 +55,31 @@ impl ParkedChunk {
             refusers: self
                 .refusers
                 .iter()
-                .map(|client| Bytes::copy_from_slice(client))
+                .map(|(client, extent)| ChunkRefuser {
+                    client: Bytes::copy_from_slice(client),
+                    extent: (*extent).into(),
+                })
                 .collect(),
+            owner: Bytes::copy_from_slice(self.owner.as_deref().unwrap_or_default()),
             ..Segment::new(Arc::clone(&self.chunk)).record()
         }
     }
 
-    pub fn is_refused_by(&self, client: &Client) -> bool {
-        self.refusers.binary_search(client).is_ok()
+    pub fn refused_by(&self, client: &[u8]) -> Extent {
+        let found = self.refusers.iter().find(|(one, _)| **one == *client);
+        found.map_or(Extent::None, |(_, extent)| *extent)
+    }
+
+    /// The members whose refusal of this copy still counts.
+    pub fn refusers_of(&self, copy: &ChunkCopy) -> Vec<Client> {
+        let listed = copy
+            .refusers
+            .iter()
+            .filter_map(|place| self.refusers.get(*place as usize));
+        listed
+            .filter(|(_, extent)| *extent != Extent::None)
+            .map(|(client, _)| Arc::clone(client))
+            .collect()
     }
 }
 
@@ -68,19 +96,10 @@ impl Queue {
             .map_or(Size::default(), |parked| parked.size)
     }
 
-    /// The place of the first parked chunk that a member has not refused.
+    /// The mark of the parked chunk at this place. Without such a chunk, it lies behind all copies.
     #[inline]
-    pub fn parked_for(&self, client: &[u8]) -> Option<usize> {
-        let parked = self.parked.as_ref()?;
-        Some(parked.refused.get(client).copied().unwrap_or(0))
-            .filter(|place| *place < parked.chunks.len())
-    }
-
-    /// From this sequence number on, a member would pass parked messages that it may take.
-    #[inline]
-    pub fn end_for(&self, client: &[u8]) -> u64 {
-        self.parked_for(client)
-            .map_or(u64::MAX, |place| self.parked()[place].mark)
+    pub fn mark(&self, place: usize) -> u64 {
+        self.parked().get(place).map_or(u64::MAX, |one| one.mark)
     }
 
     /// The place of a parked chunk with many expired messages.
@@ -98,22 +117,23 @@ impl Queue {
         self.parked().partition_point(|one| one.mark <= sequence)
     }
 
-    /// Moves copies into a chunk. No other copy and no mark may lie between them. Fails if a payload cannot be read from its file.
+    /// Moves copies into a chunk that stands where the last one was. Returns its place. Fails if a payload cannot be read from its file.
     pub fn park(
         &mut self,
-        sequences: &[u64],
-        refusers: Vec<Client>,
+        parking: Parking,
         counts: &mut Counts,
         create: impl FnOnce(Bytes) -> ChunkFile,
-    ) -> io::Result<()> {
-        let Some(last) = sequences.last() else {
-            return Ok(());
-        };
-        let (data, summary) =
-            Chunk::encode(sequences.iter().filter_map(|sequence| self.copy(*sequence)))?;
+    ) -> io::Result<usize> {
+        let (sequences, refusers): (Vec<u64>, Vec<Vec<u32>>) = parking.copies.into_iter().unzip();
+        let last = *sequences.last().expect("a chunk has a copy");
+        let (data, mut summary) = Chunk::encode(
+            sequences.iter().filter_map(|sequence| self.copy(*sequence)),
+            refusers.into_iter(),
+        )?;
+        summary.slots = parking.slots;
         for sequence in sequences {
             // This fate counts nothing.
-            self.settle(*sequence, 1, Fate::Refused, counts);
+            self.settle(sequence, 1, Fate::Refused, counts);
         }
         let chunk = ParkedChunk {
             chunk: Arc::new(Chunk {
@@ -121,10 +141,12 @@ impl Queue {
                 summary,
             }),
             mark: last + 1,
-            refusers: refusers.into(),
+            refusers: parking.refusers.into(),
+            owner: parking.owner,
         };
-        self.insert_parked(self.parked_before(*last), chunk, counts);
-        Ok(())
+        let place = self.parked_before(last);
+        self.insert_parked(place, chunk, counts);
+        Ok(place)
     }
 
     pub(super) fn insert_parked(&mut self, place: usize, one: ParkedChunk, counts: &mut Counts) {
@@ -132,20 +154,6 @@ impl Queue {
         counts.stored.chunks.add(&one.chunk);
         parked.size = parked.size + one.chunk.size();
         *parked.due.entry(one.chunk.due_ms()).or_default() += 1;
-        for client in &*one.refusers {
-            parked.refused.entry(Arc::clone(client)).or_default();
-        }
-        for (client, count) in parked
-            .refused
-            .iter_mut()
-            .filter(|(_, count)| **count >= place)
-        {
-            *count = if one.is_refused_by(client) {
-                *count + 1
-            } else {
-                place
-            };
-        }
         parked.chunks.insert(place, one);
     }
 
@@ -206,14 +214,6 @@ impl Queue {
         if let Some(count @ 2..) = parked.due.remove(&chunk.due_ms()) {
             parked.due.insert(chunk.due_ms(), count - 1);
         }
-        for (client, count) in &mut parked.refused {
-            *count -= usize::from(*count > place);
-            *count += parked
-                .chunks
-                .range(*count..)
-                .take_while(|one| one.is_refused_by(client))
-                .count();
-        }
         self.parked.take_if(|parked| parked.chunks.is_empty());
         chunk.summary.copies
     }
@@ -228,18 +228,9 @@ impl Queue {
 
     /// Forgets that a member has refused parked messages.
     pub fn forget_refuser(&mut self, client: &[u8]) {
-        if let Some((client, _)) = self
-            .parked
-            .as_mut()
-            .and_then(|parked| parked.refused.remove_entry(client))
-        {
-            for one in self.parked_mut().filter(|one| one.is_refused_by(&client)) {
-                one.refusers = one
-                    .refusers
-                    .iter()
-                    .filter(|other| **other != client)
-                    .cloned()
-                    .collect();
+        for one in self.parked_mut() {
+            if let Some(place) = one.refusers.iter().position(|(one, _)| **one == *client) {
+                Arc::make_mut(&mut one.refusers)[place].1 = Extent::None;
             }
         }
     }
@@ -268,15 +259,5 @@ impl Queue {
                 .is_sorted()
         );
         assert_eq!(parked.due.values().sum::<usize>(), parked.chunks.len());
-        for (client, count) in &parked.refused {
-            assert_eq!(
-                *count,
-                parked
-                    .chunks
-                    .iter()
-                    .take_while(|one| one.is_refused_by(client))
-                    .count()
-            );
-        }
     }
 }

@@ -1,16 +1,16 @@
 //! The strategies that bind a message to one member of a shared subscription. With `WaitByTopic` and `WaitSticky`, a message waits
 //! until that member has capacity, and the messages for other members pass it. See `stalls` for a member that has none for long.
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
 
 use super::super::counts::Counts;
 use super::super::queue::Queue;
 use super::member::Member;
 use super::share::{Share, ShareContext};
+use super::slots::SLOTS;
 use super::tracks::TrackKey;
 
-/// `WaitByTopic` assigns this many hash slots to the members, instead of single topics. It must be the same in all versions.
-const SLOTS: u32 = 4_096;
 /// The most messages that one round of assignments passes. The next command continues, or the leader's sweep.
 pub(super) const PASSES_MAX: usize = 16_384;
 
@@ -31,7 +31,9 @@ impl Share {
         context: &mut ShareContext<'_>,
     ) -> Option<(u64, usize)> {
         loop {
-            let (sequence, at) = self.take_passed().or_else(|| self.take_unsent(passes))?;
+            let (sequence, at) = self
+                .take_passed()
+                .or_else(|| self.take_unsent(passes, context.level))?;
             match self.message(sequence) {
                 Some(message) if !message.is_expired(context.now_ms) => {
                     return Some((sequence, at));
@@ -50,16 +52,16 @@ impl Share {
         let open = (0..self.members.len()).filter(|at| self.members[*at].has_capacity());
         let (sequence, at) = open
             .filter_map(|at| Some((tracks.first_for(at)?, at)))
-            .filter(|(sequence, at)| *sequence < self.queue.end_for(&self.members[*at].client))
+            .filter(|(sequence, at)| *sequence < self.queue.mark(self.members[*at].passed_chunks))
             .min()?;
         self.returned.remove(sequence);
         Some((sequence, at))
     }
 
-    fn take_unsent(&mut self, passes: &mut usize) -> Option<(u64, usize)> {
+    fn take_unsent(&mut self, passes: &mut usize, level: FeatureLevel) -> Option<(u64, usize)> {
         while self.queue.sent_end() < self.queue.head_end()
             && *passes < PASSES_MAX
-            && !self.waits_for_parked()
+            && !self.waits_for_parking()
         {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
@@ -73,17 +75,10 @@ impl Share {
                 return Some((next, at));
             }
             self.returned.insert(next);
+            self.new_waiting += u64::from(level >= FeatureLevel::CHUNKS);
             *passes += 1;
         }
         None
-    }
-
-    /// Tells whether enough messages wait in memory for a member that has still to read parked ones. Later ones stay unsent, and can spill.
-    pub fn waits_for_parked(&self) -> bool {
-        let is_behind = |one: &Member| {
-            one.node.is_some() && !one.is_stalled && self.queue.parked_for(&one.client).is_some()
-        };
-        self.returned.waiting().len() >= PASSES_MAX && self.members.iter().any(is_behind)
     }
 
     /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
@@ -135,14 +130,14 @@ impl Share {
         let may_pass = self.strategy == ShareStrategy::WaitByTopic
             && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity)
-            && !self.waits_for_parked();
+            && !self.waits_for_parking();
         may_pass || self.stalled(now_ms, false).is_some()
     }
 
     /// Makes a member the last choice of `WaitSticky`.
     pub fn move_to_end(&mut self, at: usize) {
         self.members[at..].rotate_left(1);
-        self.returned.handle_members_changed();
+        self.handle_members_changed();
     }
 }
 
@@ -154,10 +149,7 @@ fn member_of_track(members: &[Member], strategy: ShareStrategy, key: &TrackKey) 
     });
     match strategy {
         ShareStrategy::WaitSticky => willing.next(),
-        _ => willing.max_by_key(|at| {
-            let member = &members[*at];
-            (!member.is_stalled, score(key.slot, &member.client))
-        }),
+        _ => willing.max_by_key(|at| members[*at].rank(key.slot)),
     }
 }
 
@@ -166,7 +158,7 @@ pub fn slot_of_publisher(client: &[u8]) -> u32 {
     1 + crc32fast::hash(client) % (SLOTS - 1)
 }
 
-fn slot_of(queue: &Queue, sequence: u64) -> u32 {
+pub(super) fn slot_of(queue: &Queue, sequence: u64) -> u32 {
     let message = queue.copy(sequence).and_then(|copy| copy.message.as_ref());
     match message.map_or(0, |message| message.slot()) {
         0 => topic_hash(queue, sequence) % SLOTS,
@@ -180,9 +172,9 @@ pub(super) fn topic_hash(queue: &Queue, sequence: u64) -> u32 {
 }
 
 /// Rendezvous hash of a topic and a member, so few topics move when members change. It must be the same in all versions.
-pub(super) fn score(topic: u32, client: &[u8]) -> u64 {
+pub(super) fn score(topic: u32, client_hash: u32) -> u64 {
     // The finalizer of SplitMix64.
-    let value = u64::from(topic) << 32 | u64::from(crc32fast::hash(client));
+    let value = u64::from(topic) << 32 | u64::from(client_hash);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)

@@ -56,7 +56,7 @@ impl Share {
             return;
         }
         self.members.sort_by(|a, b| a.client.cmp(&b.client));
-        self.returned.handle_members_changed();
+        self.handle_members_changed();
         let places = 0..self.members.len();
         let connected = places.filter(|at| self.members[*at].node.is_some());
         let skipped = join.turn as usize % connected.clone().count().max(1);

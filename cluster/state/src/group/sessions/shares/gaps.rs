@@ -1,6 +1,8 @@
 //! Frees the slots of settled messages. The queue keeps them while an earlier message is unsettled, and that can last for ever:
 //! a member may never acknowledge it, or its only reader may be offline.
 
+use std::collections::BTreeSet;
+
 use super::moves::Moves;
 use super::share::Share;
 
@@ -46,5 +48,23 @@ impl Share {
                 *sequence = new(*sequence).unwrap_or(*sequence);
             }
         }
+    }
+}
+
+/// Replaces the sequences below `end`, in a time that grows only with their number.
+pub(super) fn renumber_set(all: &mut BTreeSet<u64>, end: u64, new: impl Fn(u64) -> Option<u64>) {
+    if all.first().is_none_or(|first| *first >= end) {
+        return;
+    }
+    let later = all.split_off(&end);
+    let earlier = std::mem::replace(all, later);
+    if earlier.len() >= all.len() {
+        *all = earlier
+            .into_iter()
+            .filter_map(new)
+            .chain(std::mem::take(all))
+            .collect();
+    } else {
+        all.extend(earlier.into_iter().filter_map(new));
     }
 }

@@ -12,7 +12,13 @@ impl Share {
         self.queue.check_invariants();
         let mut known = self.returned.waiting().clone();
         let mut add = |sequence| assert!(known.insert(sequence), "duplicate {sequence}");
-        for member in &self.members {
+        for (at, member) in self.members.iter().enumerate() {
+            let passed = self
+                .queue
+                .parked()
+                .iter()
+                .take_while(|one| self.may_pass(at, one));
+            assert_eq!(member.passed_chunks, passed.count());
             assert!(member.node.is_some() || member.terms.is_durable && member.load() == 0);
             for (_, given, _) in member.given(0) {
                 match given {
@@ -35,7 +41,7 @@ impl Share {
         });
         assert!(sent.eq(known), "every assigned message has a holder");
         let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX
-            || self.waits_for_parked();
+            || self.waits_for_parking();
         let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);
         let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
         let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());

@@ -36,6 +36,6 @@ impl Share {
             return open.min();
         }
         let topic = topic_hash(&self.queue, sequence);
-        open.max_by_key(|at| score(topic, &self.members[*at].client))
+        open.max_by_key(|at| score(topic, self.members[*at].client_hash))
     }
 }

@@ -74,7 +74,7 @@ impl Shares {
                 && cut.takes_one(&share.queue)
             {
                 cut.copies_left = cut.copies_left.saturating_sub(oldest.copies as usize);
-                share.queue.drop_parked(0, None, counts);
+                share.drop_parked(0, None, counts);
             } else if let Some(sequence) = share.first_held(self.spill_rule)
                 && cut.takes_one(&share.queue)
             {

@@ -10,6 +10,7 @@ use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;
 use flotte_proto::JoinShare;
 
+use super::affinity::score;
 use super::credit::Credit;
 use super::legacy;
 
@@ -56,6 +57,7 @@ pub(super) struct Terms {
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub client: Arc<[u8]>,
+    pub client_hash: u32,
     /// The member's key among the watchers of the group.
     pub watcher_key: Arc<[u8]>,
     /// The epoch of the member's latest connection.
@@ -76,6 +78,8 @@ pub(super) struct Member {
     pub stray_moves: BTreeSet<u64>,
     /// `None` while the member is offline, or below feature level 10.
     pub credit: Option<Credit>,
+    /// How many parked chunks the member may pass, from the first one on: see `passing`.
+    pub passed_chunks: usize,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -136,6 +140,7 @@ impl Member {
     pub fn new(share: &str, client: &[u8], terms: Terms, first: u64) -> Self {
         Self {
             client: client.into(),
+            client_hash: crc32fast::hash(client),
             watcher_key: watcher_key(share.as_bytes(), client),
             epoch: 0,
             node: None,
@@ -146,10 +151,16 @@ impl Member {
             is_stalled: false,
             stray_moves: BTreeSet::new(),
             credit: None,
+            passed_chunks: 0,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
         }
+    }
+
+    /// A hash slot goes to the member with the highest rank.
+    pub fn rank(&self, slot: u32) -> (bool, u64) {
+        (!self.is_stalled, score(slot, self.client_hash))
     }
 
     /// Tells whether the member can take a message.

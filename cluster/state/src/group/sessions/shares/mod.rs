@@ -4,6 +4,7 @@
 
 mod affinity;
 mod backup;
+mod batches;
 mod credit;
 mod enqueuing;
 mod former;
@@ -18,9 +19,11 @@ mod member;
 mod moves;
 mod paging;
 mod parking;
+mod passing;
 mod records;
 mod returned;
 mod share;
+mod slots;
 mod stalls;
 mod summary;
 mod sweep;
@@ -439,11 +442,12 @@ impl Share {
         if needs_queue(join) {
             (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
         }
-        // The member may have other rights now.
-        self.forget_refusals(&join.client, context.counts);
+
         let member = &mut self.members[at];
         member.left_open.clear();
         (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);
+        // The member may have other rights now.
+        self.forget_refusals(&join.client, context.counts);
         if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
             self.move_to_end(at);
         } else if is_new_connection {

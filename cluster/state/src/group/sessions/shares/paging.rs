@@ -1,7 +1,7 @@
 //! Lets the paging of long queues reach shared subscriptions.
 //!
-//! Loading pauses while many messages wait for particular members. Otherwise the fast members would pull all messages of a slow one
-//! into memory. A message is *stranded* if only offline or hung members may read it. Those pause nothing: see `parking`.
+//! Loading pauses while too many messages wait in memory for particular members. That happens only if they cannot be parked: see
+//! `parking`. A message is *stranded* if only offline or hung members may read it. Those pause nothing.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ impl Share {
         }
     }
 
-    fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
+    pub fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
         let mut waiting = self.returned.waiting().len();
         // Without new chunks, they need free memory or a cut.
         if rule.chunk_copies > 0 || rule.head_kib > 0 || self.limits.overflow() == Overflow::DropOld

@@ -1,23 +1,28 @@
-//! Moves refused messages into chunks while no other member can take them, and back. So a member that is away, hangs or is slow
-//! fills the disk and not the memory, and the members that may not read its messages go on. See `queue::parked` for the order.
+//! Moves messages into chunks while they wait for particular members, and back. So a member that is away, hangs or is slow fills the disk
+//! and not the memory, and the others go on. See `batches` for the content of a chunk, and `passing` for its readers.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_chunks::ChunkFile;
+use flotte_proto::chunk_refuser::Extent;
 use flotte_proto::{ChunkCopy, Fate, Overflow, QueueLimits, SpillRule};
 
+use super::affinity::PASSES_MAX;
 use super::member::Member;
 use super::share::{Share, ShareContext};
-use super::stalls::hangs;
+use super::stalls::{hangs, is_full};
 use super::{Apply, Shares};
 use crate::group::sessions::Counts;
-use crate::group::sessions::queue::{Chunk, Demand, Size, fits_chunk};
+use crate::group::sessions::queue::{Chunk, Size};
 
-/// A search takes linear time, so it waits for one new refusal for each this many waiting messages.
-const SEARCHED_PER_REFUSAL: u64 = 32;
+/// A search takes linear time, so it waits until this part of the waiting messages is new.
+const NEW_PART: u64 = 3;
+/// The chunks of an owner are at most this many times smaller than others.
+const SHRINKING_MAX: u32 = 8;
+/// They shrink so that about this many messages stay in memory at most. A step may visit them all.
+const OWNED_MAX: u32 = 32_768;
 
 /// A number is the place of a parked chunk.
 #[derive(Debug, Clone)]
@@ -27,15 +32,6 @@ pub(in crate::group::sessions) enum ParkingStep {
     Unpark(usize, Arc<Chunk>),
     /// All messages of this chunk have expired.
     Expire(usize),
-}
-
-/// Neighbours in the queue that may go into one chunk.
-#[derive(Debug, Default)]
-struct Stretch {
-    sequences: Vec<u64>,
-    size: Size,
-    /// The members that have refused them all.
-    refusers: Vec<Arc<[u8]>>,
 }
 
 impl Shares {
@@ -54,7 +50,7 @@ impl Shares {
         step: &ParkingStep,
         content: Vec<ChunkCopy>,
         apply: &mut Apply<'_>,
-        create: impl FnOnce(Bytes) -> ChunkFile,
+        create: impl FnMut(Bytes) -> ChunkFile,
     ) -> io::Result<()> {
         let rule = self.spill_rule;
         let result = self.change(text, apply, |share, context| {
@@ -62,9 +58,7 @@ impl Shares {
                 ParkingStep::Search => share.park(rule, context.counts, create)?,
                 ParkingStep::Unpark(place, _) => share.unpark(place, content, context),
                 ParkingStep::Expire(place) => {
-                    share
-                        .queue
-                        .drop_parked(place, Some(Fate::Expired), context.counts)
+                    share.drop_parked(place, Some(Fate::Expired), context.counts)
                 }
             }
             Ok(())
@@ -83,7 +77,7 @@ impl Share {
             return Some(ParkingStep::Search);
         }
         self.has_parked().then_some(())?;
-        let place = self.wanted_chunk(now_ms).or_else(|| {
+        let place = self.wanted_chunk(rule, now_ms).or_else(|| {
             self.queue
                 .parked_due(now_ms)
                 .filter(|_| rule.chunk_copies > 0)
@@ -97,129 +91,101 @@ impl Share {
     }
 
     pub(super) fn is_search_due(&self, rule: SpillRule) -> bool {
-        let (waiting, chunk) = (
-            self.returned.waiting().len() as u64,
-            u64::from(rule.chunk_copies),
-        );
-        let is_long = || self.queue.is_paged() || waiting >= rule.begin_copies.into();
-        chunk > 0
-            && waiting >= chunk
-            && self.new_refusals >= chunk.max(waiting / SEARCHED_PER_REFUSAL)
-            && is_long()
+        let waiting = self.returned.waiting().len() as u64;
+        let is_long = self.queue.is_paged() || waiting >= rule.begin_copies.into();
+        let may_fill_chunk = || {
+            (1..=waiting.min(self.new_waiting))
+                .contains(&self.parking_rule(rule).chunk_copies.into())
+        };
+        is_long && self.new_waiting > waiting / NEW_PART && may_fill_chunk()
+            || self.waits_for_parking()
     }
 
-    /// The first chunk that a member with capacity has reached. If messages wait for particular members, it also waits for the slower
-    /// ones. Otherwise it would pull all their messages into memory.
-    fn wanted_chunk(&self, now_ms: u64) -> Option<usize> {
-        let is_slow = |one: &&Member| {
-            one.node.is_some() && !one.has_capacity() && !one.is_stalled && !hangs(one, now_ms)
-        };
+    /// Tells whether messages come faster than they are parked. Later ones then stay unsent, and can spill.
+    pub(super) fn waits_for_parking(&self) -> bool {
+        self.has_parked() && self.new_waiting >= PASSES_MAX as u64
+    }
+
+    /// Each busy owner has up to two chunks in memory: one to read, and one to fill. Together, they take half of what the rule allows.
+    fn parking_rule(&self, mut rule: SpillRule) -> SpillRule {
+        if self.has_affinity() {
+            let busy = self.members.iter().filter(|one| is_full(one)).count() as u32;
+            let copies =
+                (rule.passed_max / self.lanes().max(1)).min(2 * OWNED_MAX) / (4 * busy.max(1));
+            rule.chunk_copies =
+                copies.clamp(rule.chunk_copies.div_ceil(SHRINKING_MAX), rule.chunk_copies);
+        }
+        rule
+    }
+
+    /// A chunk that a member with capacity has reached. While loading pauses, it must hold nothing for a slower member.
+    fn wanted_chunk(&self, rule: SpillRule, now_ms: u64) -> Option<usize> {
+        let is_paused = self.has_affinity() && !self.may_load(rule, now_ms);
+        let is_slow = |one: &Member| is_full(one) && !one.is_stalled && !hangs(one, now_ms);
         let is_held = |place: usize| {
-            self.members
-                .iter()
-                .filter(is_slow)
-                .any(|one| !self.queue.parked()[place].is_refused_by(&one.client))
+            (0..self.members.len()).any(|at| {
+                is_slow(&self.members[at]) && !self.may_pass(at, &self.queue.parked()[place])
+            })
         };
         let open = self.members.iter().filter(|one| one.has_capacity());
-        open.filter_map(|one| self.queue.parked_for(&one.client))
-            .filter(|place| !(self.has_affinity() && is_held(*place)))
-            .min()
+        let reached = open.filter_map(|one| {
+            let owner = &self.queue.parked().get(one.passed_chunks)?.owner;
+            Some((owner.as_ref() != Some(&one.client), one.passed_chunks))
+        });
+        // Owners come first, because another member may search many chunks for its few messages.
+        let (_, place) = reached
+            .filter(|(_, place)| !(is_paused && is_held(*place)))
+            .min()?;
+        Some(place)
     }
 
     fn park(
         &mut self,
         rule: SpillRule,
         counts: &mut Counts,
-        create: impl FnOnce(Bytes) -> ChunkFile,
+        mut create: impl FnMut(Bytes) -> ChunkFile,
     ) -> io::Result<()> {
-        let Some(stretch) = self.find_stretch(rule) else {
-            self.new_refusals = 0;
-            return Ok(());
+        let (found, is_all) = self.find_batches(self.parking_rule(rule));
+        for parking in found {
+            for (sequence, _) in &parking.copies {
+                self.returned.forget_message(*sequence);
+            }
+            let place = self.queue.park(parking, counts, &mut create)?;
+            self.handle_chunk_parked(place);
+        }
+        self.new_waiting = if is_all {
+            0
+        } else {
+            self.new_waiting.min(self.returned.waiting().len() as u64)
         };
-        for sequence in &stretch.sequences {
-            self.returned.forget_message(*sequence);
-        }
-        self.queue
-            .park(&stretch.sequences, stretch.refusers, counts, create)
+        Ok(())
     }
 
-    /// The oldest refused messages that no member will take soon.
-    fn find_stretch(&self, rule: SpillRule) -> Option<Stretch> {
-        let (full, least) = (Size::limit(rule.chunk_copies.into()), Demand::reserve(rule));
-        // A member that returns gets these again under their packet ids.
-        let left_open =
-            BTreeSet::from_iter(self.members.iter().flat_map(|one| one.left_open.values()));
-        let mut ahead = vec![Size::default(); self.members.len()];
-        let (mut stretch, mut place) = (Stretch::default(), 0);
-        for sequence in *self.returned.waiting().first()?..self.queue.sent_end() {
-            let Some(copy) = self
-                .queue
-                .copy(sequence)
-                .filter(|copy| copy.message.is_some())
-            else {
-                continue;
-            };
-            let refusers = self.returned.refusers(sequence);
-            let fits = self.returned.waiting().contains(&sequence)
-                && !self.is_wanted_soon(sequence, &mut ahead, full)
-                && !refusers.is_empty()
-                && fits_chunk(copy)
-                && !left_open.contains(&sequence);
-            let before = std::mem::replace(&mut place, self.queue.parked_before(sequence));
-            if !fits || place != before || self.changes_member(&stretch.refusers, &refusers) {
-                let ended = std::mem::take(&mut stretch);
-                if ended.size.reaches(least) {
-                    return Some(ended);
-                }
-            }
-            if fits {
-                stretch.push(sequence, self.queue.bytes_of(sequence), refusers);
-            }
-            if stretch.size.reaches(full) {
-                return Some(stretch);
-            }
-        }
-        None
-    }
-
-    /// A chunk keeps only the refusals that all its messages have. That must not send one to another member than the rest of its topic.
-    fn changes_member(&self, kept: &[Arc<[u8]>], refusers: &[Arc<[u8]>]) -> bool {
-        let differs = |one: &Member| {
-            one.node.is_some() && kept.contains(&one.client) != refusers.contains(&one.client)
-        };
-        self.has_affinity() && kept != refusers && self.members.iter().any(differs)
-    }
-
-    /// Tells whether a connected member may take this message before it has done `enough` other work. `ahead` sums up that work.
-    fn is_wanted_soon(&self, sequence: u64, ahead: &mut [Size], enough: Size) -> bool {
-        let mut is_wanted = false;
-        for (member, ahead) in self.members.iter().zip(ahead) {
-            if member.node.is_some() && self.may_take(member, sequence) {
-                is_wanted |= member.has_capacity() || !ahead.reaches(enough);
-                *ahead = *ahead + Size::one(self.queue.bytes_of(sequence));
-            }
-        }
-        is_wanted
-    }
-
-    /// Lets the messages of a chunk wait in memory again. Only the earlier messages get new sequences, and those are few.
+    /// Lets the messages of a chunk wait in memory again. Only the earlier messages get new sequences.
     fn unpark(&mut self, place: usize, mut copies: Vec<ChunkCopy>, context: &mut ShareContext<'_>) {
         let parked = self.queue.parked()[place].clone();
         copies.retain(|copy| !(1..=context.now_ms).contains(&copy.expires_at_ms));
         let (added, end) = (copies.len() as u64, parked.mark.max(self.queue.first()));
         context.counts.expired += parked.chunk.summary.copies - added;
+        let refusers = Vec::from_iter(copies.iter().map(|copy| parked.refusers_of(copy)));
         let old = self.queue.close_gaps(end);
         self.queue
             .unpark(place, end, copies, context.files, context.counts);
         self.renumber(&old, end, context.moves);
-        for sequence in end - added..end {
-            parked
-                .refusers
+        self.handle_chunk_removed(place);
+        for (sequence, refusers) in (end - added..).zip(refusers) {
+            refusers
                 .iter()
                 .for_each(|client| self.returned.refuse(sequence, client));
-            self.returned.insert(sequence);
+            self.give_back(sequence, Fate::Denied, context.counts);
         }
-        self.new_refusals += added;
+        self.new_waiting += added;
+    }
+
+    /// Drops a chunk unread. Without a fate, its messages count as an overflow.
+    pub(super) fn drop_parked(&mut self, place: usize, fate: Option<Fate>, counts: &mut Counts) {
+        self.queue.drop_parked(place, fate, counts);
+        self.handle_chunk_removed(place);
     }
 
     /// The size of the first parked chunk, unless an older message waits.
@@ -254,7 +220,7 @@ impl Share {
             }
             match self.returned.waiting().first() {
                 Some(&sequence) if oldest.is_none() => self.drop_waiting(sequence, counts),
-                _ => self.queue.drop_parked(0, None, counts),
+                _ => self.drop_parked(0, None, counts),
             }
         }
         limits
@@ -268,22 +234,12 @@ impl Share {
             self.done(sequence, Fate::Denied, counts);
         }
         for place in (0..self.queue.parked().len()).rev() {
-            if self.queue.parked()[place].refusers.len() >= self.members.len().max(1) {
+            let has_refused =
+                |one: &Member| self.queue.parked()[place].refused_by(&one.client) == Extent::All;
+            if !self.members.is_empty() && self.members.iter().all(has_refused) {
                 self.queue.drop_parked(place, Some(Fate::Denied), counts);
             }
         }
-    }
-}
-
-impl Stretch {
-    fn push(&mut self, sequence: u64, bytes: u64, refusers: Vec<Arc<[u8]>>) {
-        if self.sequences.is_empty() {
-            self.refusers = refusers;
-        } else {
-            self.refusers
-                .retain(|client| refusers.binary_search(client).is_ok());
-        }
-        self.sequences.push(sequence);
-        self.size = self.size + Size::one(bytes);
+        self.handle_members_changed();
     }
 }

@@ -73,7 +73,7 @@ impl Shares {
             .with_counts(record.overflowed, record.behind_kept);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
-        share.new_refusals = record.new_refusals;
+        share.new_waiting = record.new_waiting;
         share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -105,6 +105,7 @@ impl Shares {
                 left: one.credit,
             });
             restored.repeated_end = member.repeated_end;
+            restored.passed_chunks = member.passed_chunks as usize;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
             restored.stray_moves.extend(member.stray_moves);
             for sequence in member.refused {
@@ -151,7 +152,7 @@ impl Share {
             next_number: self.next_number,
             strategy: self.strategy.into(),
             assigned_ms: self.assigned_ms,
-            new_refusals: self.new_refusals,
+            new_waiting: self.new_waiting,
             lane: self.lane,
         }
     }
@@ -212,6 +213,7 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             gives_back: None,
         }),
         stalled: member.is_stalled,
+        passed_chunks: member.passed_chunks as u32,
         stray_moves: member.stray_moves.iter().copied().collect(),
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::gaps::renumber_set;
 use super::tracks::{TrackKey, Tracks};
 
 type Client = Arc<[u8]>;
@@ -152,7 +153,6 @@ impl Returned {
     }
 
     pub fn forget_member(&mut self, client: &[u8]) {
-        self.handle_members_changed();
         self.refused_below.remove(client);
         let refused = self.refused.remove(client).unwrap_or_default();
         if let Some(tracks) = &mut self.tracks {
@@ -163,21 +163,11 @@ impl Returned {
 
     /// Replaces the sequences below `end`. It takes time linear in their number.
     pub fn renumber(&mut self, end: u64, new: impl Fn(u64) -> Option<u64>) {
-        self.tracks.take_if(|_| self.waiting.last() < Some(&end));
         if let Some(tracks) = &mut self.tracks {
-            let old = self.waiting.range(..end).copied();
-            old.clone().for_each(|sequence| tracks.remove(sequence));
-            old.filter_map(&new)
-                .for_each(|sequence| tracks.insert(sequence));
+            tracks.renumber(end, &new);
         }
         for all in self.refused.values_mut().chain([&mut self.waiting]) {
-            let later = all.split_off(&end);
-            let renumbered = std::mem::replace(all, later).into_iter().filter_map(&new);
-            if all.is_empty() {
-                *all = renumbered.collect();
-            } else {
-                all.extend(renumbered);
-            }
+            renumber_set(all, end, &new);
         }
         self.refused_below.retain(|_, below| *below >= end);
     }

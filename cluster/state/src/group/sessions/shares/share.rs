@@ -52,8 +52,8 @@ pub(super) struct Share {
     pub turn: usize,
     /// With `WaitSticky`, the state time at which a message was last assigned.
     pub assigned_ms: u64,
-    /// The refusals since the last search for messages to park: see `parking`.
-    pub new_refusals: u64,
+    /// The messages that began to wait since the last search for messages to park: see `parking`.
+    pub new_waiting: u64,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -111,7 +111,7 @@ impl Share {
             strategy: ShareStrategy::InTurn,
             turn: 0,
             assigned_ms: 0,
-            new_refusals: 0,
+            new_waiting: 0,
             keys: OutboxKeys::default(),
             version,
             lane: None,
@@ -218,7 +218,7 @@ impl Share {
 
     /// Tells whether a member has not refused this message, and would pass no parked one with it.
     pub fn may_take(&self, member: &Member, sequence: u64) -> bool {
-        sequence < self.queue.end_for(&member.client)
+        sequence < self.queue.mark(member.passed_chunks)
             && !self.returned.is_refused_by(sequence, &member.client)
     }
 
@@ -230,7 +230,8 @@ impl Share {
     fn take_waiting(&mut self, context: &mut ShareContext<'_>) -> Option<u64> {
         loop {
             let open = self.members.iter().filter(|member| member.has_capacity());
-            let mut open = open.map(|member| (&member.client, self.queue.end_for(&member.client)));
+            let mut open =
+                open.map(|member| (&member.client, self.queue.mark(member.passed_chunks)));
             let sequence = if let Some(sequence) = self.returned.take(open.clone()) {
                 sequence
             } else {
@@ -289,7 +290,7 @@ impl Share {
                     }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
-                        self.new_refusals += u64::from(context.level >= FeatureLevel::CHUNKS);
+                        self.new_waiting += u64::from(context.level >= FeatureLevel::CHUNKS);
                         let last = if fate == Fate::Refused {
                             Fate::Denied
                         } else {
@@ -322,7 +323,7 @@ impl Share {
     /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
         let counts = &mut *context.counts;
-        self.returned.handle_members_changed();
+
         let taken_end = self.members[at]
             .credit
             .map_or(u64::MAX, |one| one.taken_end);
@@ -359,6 +360,7 @@ impl Share {
                 _ => drop(self.returned.insert(sequence)),
             }
         }
+        self.handle_members_changed();
     }
 
     /// Removes a member after `leave`. Drops the waiting messages that all other members have refused.

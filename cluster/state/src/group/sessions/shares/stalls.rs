@@ -27,12 +27,15 @@ impl Share {
             .iter()
             .filter(|one| one.node.is_some() && !one.is_stalled);
         let do_others_hang = others.all(|one| hangs(one, context.now_ms));
+        let mut has_changed = false;
         for member in self.members.iter_mut().filter(|one| one.is_stalled) {
             let has_recovered = 2 * member.load() <= member.terms.window.into();
             if member.has_capacity() && (has_recovered || do_others_hang) {
-                member.is_stalled = false;
-                self.returned.handle_members_changed();
+                (member.is_stalled, has_changed) = (false, true);
             }
+        }
+        if has_changed {
+            self.handle_members_changed();
         }
     }
 
@@ -58,7 +61,7 @@ impl Share {
             self.move_to_end(at);
         } else {
             self.members[at].is_stalled = true;
-            self.returned.handle_members_changed();
+            self.handle_members_changed();
         }
         true
     }
@@ -87,6 +90,6 @@ pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {
     member.full_since_ms != 0 && now_ms >= member.full_since_ms + STALL_MS
 }
 
-fn is_full(member: &Member) -> bool {
+pub(super) fn is_full(member: &Member) -> bool {
     member.node.is_some() && !member.has_capacity()
 }

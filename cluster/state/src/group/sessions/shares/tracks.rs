@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::gaps::renumber_set;
+
 /// What decides the member of a message.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TrackKey {
@@ -57,6 +59,18 @@ impl Tracks {
         if track.messages.is_empty() {
             self.tracks.remove(&key);
         }
+    }
+
+    /// Replaces the sequences below `end`. `new` must know them all.
+    pub fn renumber(&mut self, end: u64, new: impl Fn(u64) -> Option<u64>) {
+        let later = self.keys.split_off(&end);
+        let earlier = std::mem::replace(&mut self.keys, later).into_iter();
+        self.keys
+            .extend(earlier.filter_map(|(sequence, key)| Some((new(sequence)?, key))));
+        let sets = self.tracks.values_mut().map(|track| &mut track.messages);
+        sets.chain([&mut self.unsorted])
+            .for_each(|all| renumber_set(all, end, &new));
+        self.heads = self.tracks.values().filter_map(Track::head).collect();
     }
 
     /// Notes that members have joined, left or changed places.

@@ -405,7 +405,7 @@ fn a_hung_member_pulls_no_backlog_into_memory_and_loses_its_topics() {
     rig.member("fast", 2);
     let mut done = rig.work("fast");
     rig.sweep();
-    assert!(done.len() < 30 && rig.state.backlog().copies < 30);
+    assert!(done.len() < 150 && rig.state.backlog().copies < 30);
     rig.now_ms += 11_000;
     rig.sweep();
     done.extend(rig.work("fast"));

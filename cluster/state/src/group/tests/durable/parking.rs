@@ -1,4 +1,4 @@
-//! Tests of shared queues whose members may read different jobs.
+//! Tests of shared queues whose jobs wait for particular members.
 
 use flotte_proto::{DropExpired, JoinShare, LeaveShare, Measure, ShareStrategy};
 use proptest::prelude::*;
@@ -12,7 +12,8 @@ const STRATEGIES: [ShareStrategy; 3] = [
     ShareStrategy::WaitSticky,
 ];
 
-/// Each member may read the jobs whose number leaves its place as the remainder.
+const PUBLISHERS: u32 = 12;
+
 struct Team {
     rig: Rig,
     strategy: ShareStrategy,
@@ -20,6 +21,10 @@ struct Team {
     epochs: Vec<u64>,
     done: Vec<Vec<u32>>,
     published: u32,
+    /// Otherwise each member may read the jobs whose number leaves its place as the remainder.
+    is_equal: bool,
+    /// The jobs come from this many publishers in turn. With 0, each job has its own hash.
+    publishers: u32,
 }
 
 impl Team {
@@ -32,11 +37,22 @@ impl Team {
             epochs: vec![0; members],
             done: vec![Vec::new(); members],
             published: 0,
+            is_equal: false,
+            publishers: 0,
         };
         for member in 0..members {
             team.come(member);
             team.go(member, false);
         }
+        team
+    }
+
+    /// All members are connected, and may read all jobs.
+    fn of_equals(members: usize) -> Self {
+        let mut team = Self::new(spilling(), members, ShareStrategy::WaitByTopic, roomy());
+        team.rig.spill.as_mut().unwrap().passed_max = 100;
+        (team.is_equal, team.publishers) = (true, PUBLISHERS);
+        (0..members).for_each(|member| team.come(member));
         team
     }
 
@@ -81,10 +97,12 @@ impl Team {
 
     fn publish(&mut self, count: u32, expiry_ms: Option<u64>) {
         for _ in 0..count {
-            self.rig.enqueue(Enqueue {
-                share: SHARE.into(),
-                ..numbered(self.published, 100, expiry_ms)
-            });
+            let mut job = numbered(self.published, 100, expiry_ms);
+            job.share = SHARE.into();
+            if self.publishers > 0 {
+                job.message.as_mut().unwrap().slot = 1 + self.published % self.publishers;
+            }
+            self.rig.enqueue(job);
             self.published += 1;
         }
     }
@@ -94,15 +112,9 @@ impl Team {
         let (client, epoch) = (member.to_string(), self.epochs[member]);
         for turn in 0..turns {
             let mut runs = Vec::new();
-            for job in self.rig.state.sessions().shares().page(
-                SHARE.as_bytes(),
-                client.as_bytes(),
-                epoch,
-                0,
-                ALL,
-            ) {
+            for job in self.jobs(member) {
                 let mut run = delivered(job.sequence);
-                if number_of(&job) as usize % self.done.len() == member {
+                if self.is_equal || number_of(&job) as usize % self.done.len() == member {
                     self.done[member].push(number_of(&job));
                 } else {
                     run.set_fate(Fate::Refused);
@@ -110,7 +122,10 @@ impl Team {
                 runs.push(run);
             }
             if runs.is_empty() {
-                return turn > 0;
+                self.rig.sweep();
+                if self.jobs(member).is_empty() {
+                    return turn > 0;
+                }
             }
             let sessions = vec![SettledSession {
                 client: client.clone().into(),
@@ -122,6 +137,16 @@ impl Team {
             self.rig.run(A, Command::Settle(Settle { sessions }));
         }
         true
+    }
+
+    fn jobs(&self, member: usize) -> Vec<QueuedCopy> {
+        self.rig.state.sessions().shares().page(
+            SHARE.as_bytes(),
+            member.to_string().as_bytes(),
+            self.epochs[member],
+            0,
+            ALL,
+        )
     }
 
     fn wait(&mut self) {
@@ -180,6 +205,39 @@ fn a_member_that_catches_up_holds_up_nobody() {
 }
 
 #[test]
+fn with_a_hash_each_member_works_at_its_own_pace() {
+    let mut reference = Team::of_equals(3);
+    reference.rig.spill = None;
+    reference.publish(600, None);
+    while (0..3).any(|member| reference.work(member, 1)) {}
+    let mut team = Team::of_equals(3);
+    team.publish(600, None);
+    for member in 0..3 {
+        team.work(member, usize::MAX);
+
+        assert!(!team.done[member].is_empty());
+        assert_eq!(team.done[member], reference.done[member]);
+        assert!(team.rig.state.backlog().copies < 50);
+        team.rig.state = team.rig.restored();
+    }
+}
+
+#[test]
+fn a_slow_member_holds_up_nobody_whatever_the_others_may_read() {
+    for strategy in STRATEGIES {
+        let mut team = Team::new(spilling(), 3, strategy, roomy());
+        team.rig.spill.as_mut().unwrap().passed_max = 100;
+        (0..3).for_each(|member| team.come(member));
+        for _ in 0..600 {
+            team.publish(1, None);
+            while team.work(0, 1) || team.work(2, 1) {}
+        }
+        assert!(team.done[0].last() > Some(&570), "{strategy:?}");
+        assert!(team.rig.state.backlog().copies < 40, "{strategy:?}");
+    }
+}
+
+#[test]
 fn limits_cost_the_oldest_parked_jobs() {
     let mut team = Team::after_an_outage(spilling(), limits(50, Overflow::DropOld), |_| None);
     assert_eq!((team.done[0].len(), team.catch_up()), (100, odd(96)));
@@ -233,11 +291,46 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
+    fn with_a_hash_the_jobs_of_a_publisher_are_assigned_in_order_while_members_change(
+        events in prop::collection::vec((0..12u8, 0..4usize, 1..30u32), 40..80),
+    ) {
+        let mut teams = [4, 4].map(Team::of_equals);
+        let mut seen = std::collections::BTreeSet::new();
+        for (kind, member, count) in events {
+            for _ in 0..if kind < 4 { 1 } else { count } {
+                for team in &mut teams {
+                    match kind {
+                        0 => team.go(member, member > 1),
+                        1 => team.wait(),
+                        2..4 => team.come(member),
+                        4..8 => team.publish(2, None),
+                        _ => drop(team.work(member % 2, 1)),
+                    }
+                }
+                let assigned = Vec::from_iter((0..4).flat_map(|member| teams[0].jobs(member)).map(|job| number_of(&job)));
+                seen.extend(assigned.iter().copied());
+                prop_assert!(assigned.iter().all(|job| *job < PUBLISHERS || seen.contains(&(job - PUBLISHERS))));
+            }
+            teams[1].rig.state = teams[1].rig.restored();
+            prop_assert_eq!(teams[0].rig.state.records().unwrap(), teams[1].rig.state.records().unwrap());
+        }
+        let [mut team, _] = teams;
+        (0..4).for_each(|member| team.come(member));
+        while (0..4).any(|member| team.work(member, 5)) {}
+        let mut done = team.done.concat();
+        done.sort_unstable();
+        prop_assert!(done.into_iter().eq(0..team.published));
+    }
+
+    #[test]
     fn each_job_reaches_its_reader_once_and_restarts_change_nothing(
         events in prop::collection::vec((0..12u8, 0..3usize, 1..20u32), 40..100),
         strategy in prop::sample::select(&STRATEGIES[..]),
+        passed_max in prop::sample::select(&[6, 20, 100][..]),
     ) {
-        let mut teams = [spilling(), spilling()].map(|rig| Team::new(rig, 3, strategy, roomy()));
+        let publishers = if strategy == ShareStrategy::WaitByTopic { 7 } else { 1 };
+        let mut teams = [spilling(), spilling()].map(|rig| Team { publishers, ..Team::new(rig, 3, strategy, roomy()) });
+        teams.iter_mut().for_each(|team| team.rig.spill.as_mut().unwrap().passed_max = passed_max);
         for (kind, member, count) in events {
             for team in &mut teams {
                 match kind {
@@ -255,7 +348,10 @@ proptest! {
         (0..3).for_each(|member| team.go(member, false));
         team.come(2);
         team.work(2, usize::MAX);
-        prop_assert!(team.done[2].iter().copied().eq((2..team.published).step_by(3)), "{:?}", team.done[2]);
+        let mut expected = Vec::from_iter((2..team.published).step_by(3));
+        expected.sort_by_key(|job| job % publishers);
+        team.done[2].sort_by_key(|job| job % publishers);
+        prop_assert_eq!(&team.done[2], &expected);
         (0..2).for_each(|member| team.come(member));
         while (0..3).any(|member| team.work(member, 5)) {}
         let mut done = team.done.concat();

@@ -1,0 +1,229 @@
+//! Finds the messages for parked chunks. Those of one chunk wait for the same member, the *owner*, or for no particular one.
+//!
+//! The chunk stands at the place of its last message. With `WaitByTopic`, its earlier messages so fall behind those of other slots, but
+//! never behind one of their own slot. With the other strategies, all messages count as one slot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use flotte_proto::chunk_refuser::Extent;
+use flotte_proto::{ShareStrategy, SpillRule};
+
+use super::affinity::slot_of;
+use super::share::Share;
+use super::slots::{SLOTS, Slots};
+use crate::group::sessions::queue::{Demand, Parking, QueueEntry, Size, fits_chunk};
+
+/// A search ends when it has found this many messages, or KiB.
+const FOUND_MAX: u64 = 6_144;
+
+/// The place of a member.
+type Owner = Option<usize>;
+
+#[derive(Debug, Default)]
+struct Batch {
+    owner: Owner,
+    sequences: Vec<u64>,
+    size: Size,
+    slots: Slots,
+}
+
+/// One walk through the head of a queue.
+struct Search<'a> {
+    share: &'a Share,
+    rule: SpillRule,
+    /// A member that returns gets these again under their packet ids.
+    left_open: BTreeSet<&'a u64>,
+    batches: BTreeMap<Owner, Batch>,
+    /// The batches that have ended, and are worth a chunk.
+    found: Vec<Batch>,
+    found_size: Size,
+    /// For each slot, the owner of its latest message. Only that batch can hold the slot.
+    holders: Vec<Owner>,
+    /// For each slot that was seen, the owner of the messages that nobody has refused.
+    owners: Vec<Option<Owner>>,
+    /// For each member, the earlier messages that it may take.
+    ahead: Vec<Size>,
+}
+
+impl Share {
+    /// Old messages that no member will take soon, and whether those are all.
+    pub fn find_batches(&self, rule: SpillRule) -> (Vec<Parking>, bool) {
+        let Some(first) = self
+            .returned
+            .waiting()
+            .first()
+            .filter(|_| rule.chunk_copies > 0)
+        else {
+            return (Vec::new(), true);
+        };
+        let mut search = Search {
+            share: self,
+            rule,
+            left_open: self
+                .members
+                .iter()
+                .flat_map(|one| one.left_open.values())
+                .collect(),
+            batches: BTreeMap::new(),
+            found: Vec::new(),
+            found_size: Size::default(),
+            holders: vec![None; SLOTS as usize],
+            owners: vec![None; SLOTS as usize],
+            ahead: vec![Size::default(); self.members.len()],
+        };
+        search.run(*first);
+        let found = search.found.iter().map(|batch| self.describe(batch));
+        (
+            found.collect(),
+            !search.found_size.reaches(Size::limit(FOUND_MAX)),
+        )
+    }
+
+    fn describe(&self, batch: &Batch) -> Parking {
+        let is_by_slot = self.strategy == ShareStrategy::WaitByTopic;
+        let owner = batch.owner.map(|at| &self.members[at]);
+        let mut parking = Parking {
+            copies: batch
+                .sequences
+                .iter()
+                .map(|sequence| (*sequence, Vec::new()))
+                .collect(),
+            refusers: Vec::new(),
+            owner: owner.map(|one| Arc::clone(&one.client)),
+            slots: if is_by_slot {
+                batch.slots.words().to_vec()
+            } else {
+                Vec::new()
+            },
+        };
+        for member in self
+            .members
+            .iter()
+            .filter(|one| self.returned.refusal_count(&one.client) > 0)
+        {
+            let mut count = 0;
+            for (_, refusers) in parking
+                .copies
+                .iter_mut()
+                .filter(|(sequence, _)| self.returned.is_refused_by(*sequence, &member.client))
+            {
+                refusers.push(parking.refusers.len() as u32);
+                count += 1;
+            }
+            let competes = is_by_slot
+                && member.node.is_some()
+                && owner.is_some_and(|one| one.is_stalled == member.is_stalled);
+            let extent = match count {
+                0 => continue,
+                _ if count == batch.size.copies => Extent::All,
+                _ if competes => Extent::Preferred,
+                _ => Extent::Some,
+            };
+            parking.refusers.push((Arc::clone(&member.client), extent));
+        }
+        parking
+    }
+}
+
+impl Search<'_> {
+    fn run(&mut self, first: u64) {
+        let queue = &self.share.queue;
+        let mut place = 0;
+        for sequence in first..queue.sent_end() {
+            if self.found_size.reaches(Size::limit(FOUND_MAX)) {
+                return;
+            }
+            if sequence >= queue.mark(place) {
+                let before = std::mem::replace(&mut place, queue.parked_before(sequence));
+                self.visit_chunks(before..place);
+            }
+            if let Some(copy) = queue.copy(sequence).filter(|copy| copy.message.is_some()) {
+                self.visit(sequence, copy);
+            }
+        }
+    }
+
+    fn visit_chunks(&mut self, places: Range<usize>) {
+        let is_by_slot = self.share.strategy == ShareStrategy::WaitByTopic;
+        for owner in Vec::from_iter(self.batches.keys().copied()) {
+            let mut chunks = self.share.queue.parked().range(places.clone());
+            if !is_by_slot || chunks.any(|one| Slots::of(one).overlaps(&self.batches[&owner].slots))
+            {
+                self.end(owner);
+            }
+        }
+    }
+
+    fn visit(&mut self, sequence: u64, copy: &QueueEntry) {
+        let share = self.share;
+        let slot = match share.strategy {
+            ShareStrategy::WaitByTopic => slot_of(&share.queue, sequence) % SLOTS,
+            _ => 0,
+        };
+        let is_refused = !share.returned.refusers(sequence).is_empty();
+        let owner = if !share.has_affinity() {
+            None
+        } else if is_refused {
+            share.member_of(sequence)
+        } else {
+            *self.owners[slot as usize].get_or_insert_with(|| share.member_of(sequence))
+        };
+        let fits = share.returned.waiting().contains(&sequence)
+            && !self.is_wanted_soon(sequence, owner)
+            && (is_refused || owner.is_some())
+            && fits_chunk(copy)
+            && !self.left_open.contains(&sequence);
+        let holder = std::mem::replace(&mut self.holders[slot as usize], owner);
+        if (!fits || holder != owner)
+            && self
+                .batches
+                .get(&holder)
+                .is_some_and(|one| one.slots.contains(slot))
+        {
+            self.end(holder);
+        }
+        if fits {
+            let batch = self.batches.entry(owner).or_default();
+            batch.sequences.push(sequence);
+            batch.slots.insert(slot);
+            (batch.owner, batch.size) = (
+                owner,
+                batch.size + Size::one(share.queue.bytes_of(sequence)),
+            );
+            if batch
+                .size
+                .reaches(Size::limit(self.rule.chunk_copies.into()))
+            {
+                self.end(owner);
+            }
+        }
+    }
+
+    /// Tells whether a member may take this message before it has done a chunk of other work.
+    fn is_wanted_soon(&mut self, sequence: u64, owner: Owner) -> bool {
+        let mut is_wanted = false;
+        for at in owner.map_or(0..self.ahead.len(), |at| at..at + 1) {
+            let (member, ahead) = (&self.share.members[at], &mut self.ahead[at]);
+            if member.node.is_some() && self.share.may_take(member, sequence) {
+                is_wanted |= member.has_capacity()
+                    || !ahead.reaches(Size::limit(self.rule.chunk_copies.into()));
+                *ahead = *ahead + Size::one(self.share.queue.bytes_of(sequence));
+            }
+        }
+        is_wanted
+    }
+
+    /// A small batch stays in memory.
+    fn end(&mut self, owner: Owner) {
+        let batch = self
+            .batches
+            .remove(&owner)
+            .filter(|one| one.size.reaches(Demand::reserve(self.rule)));
+        if let Some(batch) = batch {
+            self.found_size = self.found_size + batch.size;
+            self.found.push(batch);
+        }
+    }
+}
