@@ -122,7 +122,7 @@ impl Team {
                 runs.push(run);
             }
             if runs.is_empty() {
-                self.rig.sweep();
+                self.sweep();
                 if self.jobs(member).is_empty() {
                     return turn > 0;
                 }
@@ -151,6 +151,11 @@ impl Team {
 
     fn wait(&mut self) {
         self.rig.now_ms += 11_000;
+        self.sweep();
+    }
+
+    /// A restored state learns the spill rule from its next entry.
+    fn sweep(&mut self) {
         self.rig
             .run(A, Command::DropExpired(DropExpired::default()));
         self.rig.sweep();
