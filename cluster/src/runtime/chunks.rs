@@ -42,9 +42,9 @@ pub async fn free_chunks(node: Arc<Node>) {
                     bytes,
                     unused_bytes,
                 } = store.pinned(group.id());
-                let worth = (bytes / 4)
-                    .min(UNUSED_BYTES_MAX)
-                    .max(group.snapshot_bytes() / 2);
+                // The last snapshot may hold many messages that were read since.
+                let cost = group.snapshot_bytes().min(group.live_bytes());
+                let worth = (bytes / 4).min(UNUSED_BYTES_MAX).max(cost / 2);
                 unused_bytes > if is_full { worth / 16 } else { worth }
             });
             groups
