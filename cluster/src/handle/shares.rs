@@ -216,8 +216,8 @@ impl ShareMembership {
         if report.gives_back {
             lane.begin_give_back();
         }
-        let is_urgent =
-            report.is_awaited || is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
+        let is_urgent = report.is_awaited
+            || !report.is_lazy && is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
         self.is_hurried.fetch_or(is_urgent, Ordering::AcqRel);
         let report = report.to_wire(rand::random());
         self.incarnation.acks.add(group, |acks| {

@@ -3110,6 +3110,9 @@ pub struct IntakeReport {
     /// The messages from `taken_end` on go back first. The value is random, and selects the member whose turn is next.
     #[prost(uint32, optional, tag = "3")]
     pub gives_back: ::core::option::Option<u32>,
+    /// The member may read all unsettled messages below this delivery number.
+    #[prost(uint64, tag = "4")]
+    pub checked_end: u64,
 }
 /// The client has acknowledged retained messages for a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3263,6 +3266,13 @@ pub struct JoinShare {
     /// With `credit`: the number of this lane. The lanes begin their turns at different members.
     #[prost(uint32, tag = "14")]
     pub turn: u32,
+    /// Since level 10: a hash of all that decides which messages the member may read. Its refusals last while the hash stays the same.
+    /// With 0, they last until its next join.
+    #[prost(fixed64, tag = "15")]
+    pub rights: u64,
+    /// Since level 10: the member's node checks messages of at least this size as soon as they are assigned, and reports `checked_end`.
+    #[prost(uint32, optional, tag = "16")]
+    pub checked_bytes_min: ::core::option::Option<u32>,
 }
 /// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3648,6 +3658,12 @@ pub struct QueueRecord {
     /// Since level 10: the messages that began to wait since the last search for messages to park.
     #[prost(uint64, tag = "95")]
     pub new_waiting: u64,
+    /// Since level 10: a later message could pass an unchecked one.
+    #[prost(bool, tag = "96")]
+    pub awaits_checks: bool,
+    /// Since level 10: the state time since which members are held, or 0.
+    #[prost(uint64, tag = "97")]
+    pub held_since_ms: u64,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
@@ -3708,6 +3724,15 @@ pub struct MemberRecord {
     /// Since level 10: how many parked chunks the member may pass, from the first one on.
     #[prost(uint32, tag = "12")]
     pub passed_chunks: u32,
+    /// Since level 10: as in IntakeReport.
+    #[prost(uint64, tag = "13")]
+    pub checked_end: u64,
+    /// Since level 10: the messages below this delivery number were assigned under other rights.
+    #[prost(uint64, tag = "14")]
+    pub old_rights_end: u64,
+    /// Since level 10: the member waits for the checks of another one.
+    #[prost(bool, tag = "15")]
+    pub held: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {

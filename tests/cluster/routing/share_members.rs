@@ -185,3 +185,33 @@ fn members_of_one_node_take_turns_at_the_qos_2_messages_of_a_durable_publisher()
         assert_eq!(spread(&mut members, 30).await, [10, 10, 10]);
     });
 }
+
+/// The topics are too long for the second member.
+#[test]
+fn a_member_that_cannot_read_a_topic_does_not_change_its_order() {
+    block_on(async {
+        let node = Launch::new("checks")
+            .env("FLOTTE_SHARED__STRATEGY", "hash-topic")
+            .start();
+        let mut reader = come(node.mqtt(), "reader").await;
+        let mut other = limited(node.mqtt(), 16, 200, 60).await;
+        for member in [&mut reader, &mut other] {
+            member.subscribe("$share/g/#", 1).await;
+        }
+        let mut publisher = reconnect(node.mqtt(), Version::V5, connect("p")).await;
+        let mut next = 0;
+        for round in 1..=6 {
+            let end = 600 * round;
+            publish_numbers(&mut publisher, &round.to_string().repeat(300), next..end).await;
+            while next < end {
+                let number = numbers(&take(&mut reader, 1).await)[0];
+                assert!(number <= next, "{number} came before {next}");
+                if number == next && number % 200 == 50 {
+                    drop(reader);
+                    reader = come(node.mqtt(), "reader").await;
+                }
+                next = next.max(number + 1);
+            }
+        }
+    });
+}

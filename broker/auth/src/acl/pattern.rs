@@ -12,7 +12,7 @@ use flotte_mqtt::topic::{TopicError, TopicFilter, TopicName};
 use super::who::{Names, Traits};
 
 /// A filter as written in the ACL file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Pattern {
     levels: Box<[Level]>,
     /// Whether any level contains a placeholder.
@@ -37,7 +37,7 @@ pub enum Relation {
     Apart,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Level {
     /// `+`
     One,
@@ -48,7 +48,7 @@ enum Level {
     Template(Box<[Piece]>),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Piece {
     Text(Box<str>),
     User,

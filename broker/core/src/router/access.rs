@@ -54,7 +54,7 @@ impl Router {
             .into_iter()
             .for_each(Durable::recheck_queue);
         self.withdraw_denied(session, rules);
-        // A member joins again, so that the queue gives it messages after a return, and forgets what it has refused.
+        // A member joins again, so that the queue gives it messages after a return, and learns of its new rights.
         self.join_shares(session, &session.shares());
     }
 

@@ -6,6 +6,7 @@ mod publishers;
 mod refusal;
 
 use std::borrow::Cow;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use flotte_config::acl::Effect;
 use flotte_mqtt::QoS;
@@ -191,6 +192,25 @@ impl Rules {
             Effect::Allow => Some(Granted::Whole),
             Effect::Deny => (self.wide == Wide::Narrowed).then_some(Granted::Partly),
         }
+    }
+
+    /// A hash of all that decides which topics of a subscription a client may receive. `None` if it may receive all.
+    pub fn partial_grant(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<u64> {
+        (self.granted(who, filter, qos) != Some(Granted::Whole)).then_some(())?;
+        let mut hasher = DefaultHasher::new();
+        (
+            &who.username,
+            who.client.as_str(),
+            self.default_for(who) == Effect::Allow,
+            self.maps_certificates,
+        )
+            .hash(&mut hasher);
+        for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
+            for rule in self.of_subscriptions(who, qos) {
+                (qos as u8, rule.effect == Effect::Allow, &rule.topics).hash(&mut hasher);
+            }
+        }
+        Some(hasher.finish())
     }
 
     /// Own rules list what a client may do, so the configured default must not add to them.

@@ -81,6 +81,33 @@ fn the_first_matching_rule_or_the_default_decides() {
 }
 
 #[test]
+fn the_hash_of_a_partial_grant_changes_only_with_what_the_client_may_receive() {
+    let hash = |user, rules| {
+        Rules::new(rules, Allow, Wide::Refused).partial_grant(
+            &subject(Some(user), "c"),
+            &"a/#".try_into().unwrap(),
+            QoS::AtLeastOnce,
+        )
+    };
+    let deny = |topic| rule(Deny, Subscribe, &[topic]);
+    assert_eq!(hash("u", vec![deny("b")]), None);
+    let known = hash("u", vec![deny("a/%u")]);
+    assert_eq!(
+        known,
+        hash(
+            "u",
+            vec![
+                rule(Deny, Publish, &["#"]),
+                of_user("v", deny("#")),
+                deny("a/%u")
+            ]
+        )
+    );
+    assert_ne!(known, hash("v", vec![deny("a/%u")]));
+    assert_ne!(known, hash("u", vec![deny("a/b")]));
+}
+
+#[test]
 fn the_first_rule_that_covers_a_subscription_decides() {
     let rules = vec![
         rule(Deny, Subscribe, &["a/secret/#"]),

@@ -33,7 +33,7 @@ pub(super) struct Assigned {
     pub consumer: Arc<ShareConsumer>,
     pub lane: LaneId,
     pub copy: QueuedCopy,
-    bytes: usize,
+    pub bytes: usize,
 }
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
@@ -109,6 +109,13 @@ impl Assigned {
         self.consumer
             .member
             .settle(self.lane, self.copy.sequence, fate);
+    }
+
+    /// Tells why the member may not read this job.
+    pub fn refusal(&self, session: &Session, output: &Output) -> Option<Fate> {
+        let rules = self.consumer.router.acl().rules();
+        let fate = self.delivery(session, rules.as_deref(), output).err();
+        fate.filter(|fate| matches!(fate, Fate::Refused | Fate::TooLarge))
     }
 
     /// Puts a taken job into the output, or settles it. Returns whether it moves into the session. The caller flushes.

@@ -66,23 +66,13 @@ impl Router {
         &self,
         session: &Session,
         consumer: &Arc<ShareConsumer>,
-        window: u32,
-        qos: QoS,
+        terms: LaneTerms,
     ) -> Option<u32> {
         let mut output = session.output().lock();
         (!session.is_ended()).then_some(())?;
-        let is_bound = matches!(
-            self.strategy,
-            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
-        );
-        let terms = LaneTerms {
-            window,
-            is_bound,
-            is_exact: qos == QoS::ExactlyOnce,
-            ..LaneTerms::default()
-        };
+
         let mut jobs = output.detach_jobs().unwrap_or_default();
-        jobs.has_moves |= session.is_durable() && qos == QoS::ExactlyOnce;
+        jobs.has_moves |= session.is_durable() && terms.is_exact;
         let credit = terms.credit_for(jobs.window(session, &output).free.max(1));
         let jobs = output.attach_jobs(jobs);
         let at = jobs.place_of(address(consumer)).unwrap_or_else(|| {
@@ -132,11 +122,17 @@ impl Router {
         consumer: &ShareConsumer,
         output: &mut Output,
     ) {
-        let Some(jobs) = output.jobs() else { return };
-        let Some(at) = jobs.place_of(address(consumer)) else {
+        let at = output
+            .jobs()
+            .and_then(|jobs| jobs.place_of(address(consumer)));
+        let Some((at, mut jobs)) = at.and_then(|at| Some((at, output.detach_jobs()?))) else {
             return;
         };
         let (member, had_unseen) = (&mut jobs.members[at], !jobs.unseen.is_empty());
+        let checked_bytes_min = member
+            .terms
+            .checked_bytes_min
+            .filter(|_| jobs.intake.has_credit);
         let exact = session.stored().map_or(Way::Committed, |_| Way::Moved);
         loop {
             member.terms.is_paused = !self.fetched.may_read(&consumer.holding);
@@ -149,12 +145,18 @@ impl Router {
             for copy in page {
                 let (number, way) = (copy.sequence, Way::of(&copy, exact));
                 let copy = Assigned::new(&member.consumer, lane, copy);
+                let checks = checked_bytes_min.is_some_and(|min| copy.bytes >= min as usize);
                 // Below feature level 5, a job moves without an offer. It then keeps its place in the lane until there is capacity.
                 if copy.copy.message.is_none()
                     && (jobs.intake.has_credit || consumer.member.may_refuse())
                 {
                     jobs.unseen.push_back(copy);
+                } else if checks && let Some(fate) = copy.refusal(session, output) {
+                    copy.settle(fate);
                 } else {
+                    if checks {
+                        jobs.intake.handle_checked(key_of(&copy), number);
+                    }
                     jobs.intake
                         .handle_job(key_of(&copy), Job { number, way, copy }, now_ms);
                 }
@@ -164,6 +166,7 @@ impl Router {
             let session = Arc::downgrade(session);
             self.spawn(|router| catch_up(router, session));
         }
+        output.attach_jobs(jobs);
         self.take_jobs(session, output);
     }
 

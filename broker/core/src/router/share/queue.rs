@@ -1,7 +1,9 @@
 //! Joins local members of shared subscriptions to their durable queues, and ends their membership.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use flotte_cluster::handle::intake::LaneTerms;
 use flotte_cluster::handle::{QueueOwner, Refused, ShareTerms};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::ShareStrategy;
@@ -35,6 +37,15 @@ pub(in crate::router) enum Joining {
     Continues,
 }
 
+/// Which jobs a member may read.
+#[derive(Debug, Clone, Copy)]
+struct Rights {
+    /// Another build may compute another hash. The member then only checks its refused jobs once more.
+    hash: u64,
+    /// It may read all smaller jobs.
+    refused_bytes_min: u32,
+}
+
 impl Router {
     /// Joins a member to the durable queue of its shared subscription, if the queue exists or this member needs one. Resolves to
     /// the meta index that all nodes must apply before SUBACK. The caller holds [`Session::memberships`], and need not await
@@ -65,7 +76,19 @@ impl Router {
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
-        let credit = self.add_member(session, &consumer, window, options.qos);
+        let rights = self.rights_of(session, filter, options.qos, id);
+        let is_bound = matches!(
+            self.strategy,
+            Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
+        );
+        let terms = LaneTerms {
+            window,
+            is_bound,
+            checked_bytes_min: rights.filter(|_| is_bound).map(|one| one.refused_bytes_min),
+            is_exact: options.qos == QoS::ExactlyOnce,
+            ..LaneTerms::default()
+        };
+        let credit = self.add_member(session, &consumer, terms);
         Some(consumer.member.join(ShareTerms {
             options,
             id,
@@ -78,7 +101,30 @@ impl Router {
             lanes,
             // A live session numbers its messages by itself.
             ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
+            rights: rights.map_or(0, |one| one.hash),
+            checked_bytes_min: terms.checked_bytes_min,
         }))
+    }
+
+    /// `None` if the member may read all jobs.
+    fn rights_of(
+        &self,
+        session: &Session,
+        filter: &SubscriptionFilter,
+        qos: QoS,
+        id: u32,
+    ) -> Option<Rights> {
+        let packet_limit = session.output().lock().packet_limit();
+        let rules = self.acl().rules().zip(session.subject());
+        let grant = rules.and_then(|(rules, who)| rules.partial_grant(&who, &filter.filter, qos));
+        // A queue counts more bytes for a job than its packet has.
+        let refused_bytes_min = if grant.is_some() { 0 } else { packet_limit? };
+        let mut hasher = DefaultHasher::new();
+        (packet_limit, grant, qos as u8, id).hash(&mut hasher);
+        Some(Rights {
+            hash: hasher.finish(),
+            refused_bytes_min,
+        })
     }
 
     fn known_consumer(

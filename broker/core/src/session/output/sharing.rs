@@ -95,4 +95,9 @@ impl Output {
     pub fn is_too_large(&self, copy: Borrowed<'_>, now_ms: u64) -> bool {
         self.outbound.is_too_large(copy, now_ms)
     }
+
+    /// The size of the largest packet that the client accepts, if it has set one.
+    pub fn packet_limit(&self) -> Option<u32> {
+        self.outbound.packet_limit()
+    }
 }

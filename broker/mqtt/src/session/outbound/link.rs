@@ -132,6 +132,10 @@ impl Link {
         self.packet_bytes_max < PACKET_BYTES_MAX
     }
 
+    pub(super) fn packet_limit(&self) -> Option<u32> {
+        self.limits_packets().then_some(self.packet_bytes_max)
+    }
+
     /// Whether a PUBLISH may be written.
     pub(super) fn is_open(&self) -> bool {
         !self.has(Flag::Congested) && self.tail.is_none()

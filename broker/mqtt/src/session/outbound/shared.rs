@@ -56,6 +56,11 @@ impl Outbound {
         link.is_some_and(|link| link.is_too_large(copy, now_ms))
     }
 
+    /// The size of the largest packet that the client accepts, if it has set one.
+    pub fn packet_limit(&self) -> Option<u32> {
+        self.link.as_ref()?.packet_limit()
+    }
+
     /// How many more QoS 1 and 2 copies can be sent at once. A congested socket has no capacity.
     pub fn capacity(&self) -> usize {
         let link = self

@@ -42,6 +42,8 @@ pub struct LaneTerms {
     pub is_home: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,
+    /// The member may refuse jobs of at least this size, and their order matters. The node checks them before it takes them.
+    pub checked_bytes_min: Option<u32>,
     /// The subscription has QoS 2, so no other member gets a job once it is taken.
     pub is_exact: bool,
     /// The member is about to unsubscribe, and takes nothing more.
@@ -60,6 +62,10 @@ pub struct Report {
     pub gives_back: bool,
     /// Propose it at once, and call `handle_committed`.
     pub is_awaited: bool,
+    /// The node has checked the jobs below this number.
+    pub checked_end: u64,
+    /// Only `checked_end` has changed, so the report can wait for other news.
+    pub is_lazy: bool,
 }
 
 #[derive(Debug)]
@@ -78,6 +84,7 @@ pub(super) struct Lane<K, C> {
     /// The next report.
     report: Report,
     must_report: bool,
+    has_checked: bool,
     is_giving_back: bool,
     waiting: VecDeque<Waiting<C>>,
     committing: VecDeque<Job<C>>,
@@ -100,6 +107,7 @@ impl<K, C> Lane<K, C> {
                 ..Report::default()
             },
             must_report: false,
+            has_checked: false,
             is_giving_back: false,
             waiting: VecDeque::new(),
             committing: VecDeque::new(),
@@ -150,6 +158,10 @@ impl<K, C> Lane<K, C> {
             arrival,
             came_ms,
         });
+    }
+
+    pub fn handle_checked(&mut self, number: u64) {
+        (self.report.checked_end, self.has_checked) = (number + 1, true);
     }
 
     /// The arrival of the job that can be taken now.
@@ -239,9 +251,13 @@ impl<K, C> Lane<K, C> {
     }
 
     pub fn poll_report(&mut self) -> Option<Report> {
-        let report = self.report;
+        let report = Report {
+            is_lazy: !self.must_report,
+            ..self.report
+        };
         (self.report.gives_back, self.report.is_awaited) = (false, false);
-        std::mem::take(&mut self.must_report).then_some(report)
+        (std::mem::take(&mut self.must_report) | std::mem::take(&mut self.has_checked))
+            .then_some(report)
     }
 }
 
@@ -273,6 +289,7 @@ impl Report {
             taken_end: self.taken_end,
             credit: self.credit,
             gives_back: self.gives_back.then_some(random),
+            checked_end: self.checked_end,
         }
     }
 }

@@ -101,6 +101,13 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         }
     }
 
+    /// The member may read the job with this number.
+    pub fn handle_checked(&mut self, key: K, number: u64) {
+        if let Some(lane) = self.lane(key) {
+            lane.handle_checked(number);
+        }
+    }
+
     /// A job from [`Intake::poll_job`] moves into the session. It reserves its place until [`Intake::handle_arrived`].
     pub fn handle_accepted(&mut self, key: K, is_ordered: bool, now_ms: u64) {
         if let Some(lane) = self.lane(key) {

@@ -226,6 +226,10 @@ impl Queue {
         }
     }
 
+    pub fn is_pinned(&self, sequence: u64) -> bool {
+        self.copy(sequence).is_some_and(|copy| copy.is_assigned)
+    }
+
     /// Forgets that a member has refused parked messages.
     pub fn forget_refuser(&mut self, client: &[u8]) {
         for one in self.parked_mut() {

@@ -54,8 +54,20 @@ impl Share {
             .filter_map(|at| Some((tracks.first_for(at)?, at)))
             .filter(|(sequence, at)| *sequence < self.queue.mark(self.members[*at].passed_chunks))
             .min()?;
+        let sequence = self.pinned_before(at, sequence).unwrap_or(sequence);
         self.returned.remove(sequence);
         Some((sequence, at))
+    }
+
+    /// The members that the waiting messages of this message's slot wait for.
+    pub fn members_of_slot(&mut self, sequence: u64) -> Vec<usize> {
+        let tracks = self.returned.tracks(
+            |sequence| slot_of(&self.queue, sequence),
+            |key| member_of_track(&self.members, self.strategy, key),
+        );
+        tracks
+            .members_of_slot(slot_of(&self.queue, sequence))
+            .collect()
     }
 
     fn take_unsent(&mut self, passes: &mut usize, level: FeatureLevel) -> Option<(u64, usize)> {
@@ -131,7 +143,7 @@ impl Share {
             && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity)
             && !self.waits_for_parking();
-        may_pass || self.stalled(now_ms, false).is_some()
+        may_pass || self.is_hold_over(now_ms) || self.stalled(now_ms, false).is_some()
     }
 
     /// Makes a member the last choice of `WaitSticky`.

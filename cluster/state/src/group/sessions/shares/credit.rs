@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use flotte_proto::{IntakeReport, JoinShare};
 
-use super::member::{Given, Member};
 use super::share::{Share, ShareContext};
 
 #[derive(Debug, Clone, Copy)]
@@ -28,11 +27,13 @@ impl Share {
             taken_end,
             credit,
             gives_back,
+            checked_end,
         } = report;
+        self.members[at].checked_end = checked_end.max(self.members[at].checked_end);
         if let Some(random) = gives_back {
-            for (number, sequence) in Vec::from_iter(untaken(&self.members[at], taken_end)) {
+            for (number, sequence) in Vec::from_iter(self.members[at].unmoved(taken_end)) {
                 self.members[at].remove(number);
-                self.returned.insert(sequence);
+                self.take_back(at, number, sequence);
             }
             // The member's node has ignored all updates since it proposed this.
             context
@@ -43,7 +44,7 @@ impl Share {
         }
         let member = &mut self.members[at];
         // The repeats of a previous connection use no credit.
-        let used = untaken(member, taken_end.max(member.repeated_end)).count();
+        let used = member.unmoved(taken_end.max(member.repeated_end)).count();
         member.credit = Some(Credit {
             taken_end,
             left: credit.saturating_sub(used as u32),
@@ -62,14 +63,4 @@ impl Share {
         let skipped = join.turn as usize % connected.clone().count().max(1);
         self.turn = connected.clone().nth(skipped).unwrap_or(0);
     }
-}
-
-/// The number and the sequence of each job from `from` on. A job that moves was taken.
-fn untaken(member: &Member, from: u64) -> impl Iterator<Item = (u64, u64)> {
-    member
-        .given(from)
-        .filter_map(|(number, given, _)| match given {
-            Given::Here(sequence, _) | Given::Offered(sequence) => Some((number, sequence)),
-            Given::Moving(_) | Given::Moved => None,
-        })
 }

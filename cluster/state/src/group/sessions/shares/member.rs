@@ -52,6 +52,10 @@ pub(super) struct Terms {
     pub counts_open: bool,
     /// How many packet ids the member has for this lane. 0 if the queue has no lanes.
     pub lane_ids: u32,
+    /// A hash of what the member may read, or 0.
+    pub rights: u64,
+    /// Its node checks the messages of at least this size: see `checks`.
+    pub checked_bytes_min: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -80,12 +84,28 @@ pub(super) struct Member {
     pub credit: Option<Credit>,
     /// How many parked chunks the member may pass, from the first one on: see `passing`.
     pub passed_chunks: usize,
+    /// The member may read its messages below this number.
+    pub checked_end: u64,
+    /// The messages below this number were assigned under other rights, so their refusals do not count.
+    pub old_rights_end: u64,
+    /// The member waits for the checks of another one.
+    pub is_held: bool,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
     given: BTreeMap<u64, (Given, u64)>,
     /// The sum of those sizes.
     bytes: u64,
+}
+
+impl Given {
+    /// `None` if the message moves or has moved.
+    fn sequence(self) -> Option<u64> {
+        match self {
+            Given::Here(sequence, _) | Given::Offered(sequence) => Some(sequence),
+            Given::Moving(_) | Given::Moved => None,
+        }
+    }
 }
 
 impl Terms {
@@ -101,6 +121,8 @@ impl Terms {
             remembers: join.remembers,
             counts_open: join.counts_open,
             lane_ids: join.ids,
+            rights: join.rights,
+            checked_bytes_min: join.checked_bytes_min,
         }
     }
 
@@ -111,6 +133,11 @@ impl Terms {
             lane_ids: join.ids.checked_div(lanes).map_or(0, |ids| ids.max(1)),
             ..Self::of(join)
         }
+    }
+
+    pub fn must_check(self, bytes: u64) -> bool {
+        self.checked_bytes_min
+            .is_some_and(|min| bytes >= min.into())
     }
 
     /// Messages whose numbers differ by a multiple of this have the same packet id.
@@ -152,10 +179,45 @@ impl Member {
             stray_moves: BTreeSet::new(),
             credit: None,
             passed_chunks: 0,
+            checked_end: 0,
+            old_rights_end: 0,
+            is_held: false,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
         }
+    }
+
+    /// Applies a join, of a new connection or of the current one.
+    pub fn connect(&mut self, epoch: u64, node: NodeRef, terms: Terms) {
+        if terms.rights != self.terms.rights {
+            self.old_rights_end = self.end;
+        }
+        if epoch != self.epoch {
+            self.checked_end = 0;
+        } else if terms.checked_bytes_min != self.terms.checked_bytes_min {
+            self.checked_end = self.end;
+        }
+        self.left_open.clear();
+        (self.epoch, self.node, self.terms) = (epoch, Some(node), terms);
+    }
+
+    /// The sequences of the messages that the member's node has still to check.
+    pub fn unchecked(&self) -> impl Iterator<Item = u64> {
+        let from = self
+            .terms
+            .checked_bytes_min
+            .map_or(u64::MAX, |_| self.checked_end);
+        let large = self
+            .given(from)
+            .filter(|(.., bytes)| self.terms.must_check(*bytes));
+        large.filter_map(|(_, given, _)| given.sequence())
+    }
+
+    /// The number and the sequence of each message from `from` on, unless it moves or has moved.
+    pub fn unmoved(&self, from: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.given(from)
+            .filter_map(|(number, given, _)| Some((number, given.sequence()?)))
     }
 
     /// A hash slot goes to the member with the highest rank.
@@ -165,6 +227,11 @@ impl Member {
 
     /// Tells whether the member can take a message.
     pub fn has_capacity(&self) -> bool {
+        !self.is_held && self.has_room()
+    }
+
+    /// Tells whether the member could take a message if it were not held.
+    pub fn has_room(&self) -> bool {
         let has_space = match self.terms.lane_ids {
             0 => self.bytes < BYTES_MAX,
             _ => self.bytes < LANE_BYTES_MAX,

@@ -5,6 +5,7 @@
 mod affinity;
 mod backup;
 mod batches;
+mod checks;
 mod credit;
 mod enqueuing;
 mod former;
@@ -431,12 +432,10 @@ impl Share {
             self.leave(at, SentEnd::Unknown, context);
             self.members[at].credit = join.credit.map(|left| Credit { taken_end: 0, left });
             if join.resumes {
-                let member = &mut self.members[at];
-                member.resume(|sequence| {
-                    let waits = self.returned.remove(sequence);
-                    waits.then(|| self.queue.bytes_of(sequence))
-                });
-                context.updates.push(Arc::clone(&member.watcher_key));
+                self.resume(at);
+                context
+                    .updates
+                    .push(Arc::clone(&self.members[at].watcher_key));
             }
         }
         if needs_queue(join) {
@@ -444,10 +443,14 @@ impl Share {
         }
 
         let member = &mut self.members[at];
-        member.left_open.clear();
-        (member.epoch, member.node, member.terms) = (join.epoch, Some(node), terms);
-        // The member may have other rights now.
-        self.forget_refusals(&join.client, context.counts);
+
+        let keeps_rights = terms.rights != 0 && terms.rights == member.terms.rights;
+        member.connect(join.epoch, node, terms);
+        if keeps_rights {
+            self.handle_members_changed();
+        } else {
+            self.forget_refusals(&join.client, context.counts);
+        }
         if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
             self.move_to_end(at);
         } else if is_new_connection {

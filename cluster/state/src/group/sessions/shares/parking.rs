@@ -226,7 +226,7 @@ impl Share {
         limits
     }
 
-    /// Forgets what a member has refused, because it has joined again or was removed. Drops what all members have then refused.
+    /// Forgets what a member has refused, because it has other rights or was removed. Drops what all members have then refused.
     pub(super) fn forget_refusals(&mut self, client: &[u8], counts: &mut Counts) {
         self.returned.forget_member(client);
         self.queue.forget_refuser(client);

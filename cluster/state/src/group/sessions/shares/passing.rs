@@ -14,6 +14,10 @@ impl Share {
     /// Call it after members have joined, left, stalled or changed places.
     pub fn handle_members_changed(&mut self) {
         self.returned.handle_members_changed();
+        self.awaits_checks |= self
+            .members
+            .iter()
+            .any(|one| one.terms.checked_bytes_min.is_some());
         for member in &mut self.members {
             member.passed_chunks = 0;
         }

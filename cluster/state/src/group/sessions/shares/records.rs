@@ -74,6 +74,7 @@ impl Shares {
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         share.new_waiting = record.new_waiting;
+        (share.awaits_checks, share.held_since_ms) = (record.awaits_checks, record.held_since_ms);
         share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -105,6 +106,8 @@ impl Shares {
                 left: one.credit,
             });
             restored.repeated_end = member.repeated_end;
+            (restored.checked_end, restored.is_held) = (member.checked_end, member.held);
+            restored.old_rights_end = member.old_rights_end;
             restored.passed_chunks = member.passed_chunks as usize;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
             restored.stray_moves.extend(member.stray_moves);
@@ -153,6 +156,8 @@ impl Share {
             strategy: self.strategy.into(),
             assigned_ms: self.assigned_ms,
             new_waiting: self.new_waiting,
+            awaits_checks: self.awaits_checks,
+            held_since_ms: self.held_since_ms,
             lane: self.lane,
         }
     }
@@ -195,6 +200,8 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             ids: member.terms.lane_ids,
             credit: None,
             turn: 0,
+            rights: member.terms.rights,
+            checked_bytes_min: member.terms.checked_bytes_min,
         }),
         owner: member.node.map(|node| Owner {
             node_id: node.node.0,
@@ -210,9 +217,12 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
         intake: member.credit.map(|one| IntakeReport {
             taken_end: one.taken_end,
             credit: one.left,
-            gives_back: None,
+            ..IntakeReport::default()
         }),
         stalled: member.is_stalled,
+        checked_end: member.checked_end,
+        old_rights_end: member.old_rights_end,
+        held: member.is_held,
         passed_chunks: member.passed_chunks as u32,
         stray_moves: member.stray_moves.iter().copied().collect(),
     }

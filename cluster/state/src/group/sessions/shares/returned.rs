@@ -1,5 +1,5 @@
 //! The messages that members of a shared subscription gave back, and which members have refused them. A member refuses a message
-//! that it may not read. It is not asked again before it joins again, so no message circles for ever. Messages that wait for the
+//! that it may not read. It is not asked again before its rights change, so no message circles for ever. Messages that wait for the
 //! member of their topic are here too: see `affinity`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +62,14 @@ impl Returned {
         };
         tracks.update(key_of, member_of);
         tracks
+    }
+
+    /// The oldest waiting message of the same slot that this member has not refused. Call [`Returned::tracks`] first.
+    pub fn first_of_slot(&self, sequence: u64, client: &Client) -> Option<u64> {
+        self.tracks
+            .as_ref()
+            .filter(|_| self.has_refusals())?
+            .first_of_slot(sequence, client)
     }
 
     /// Notes that members have joined, left or changed places.

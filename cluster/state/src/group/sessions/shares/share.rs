@@ -54,6 +54,10 @@ pub(super) struct Share {
     pub assigned_ms: u64,
     /// The messages that began to wait since the last search for messages to park: see `parking`.
     pub new_waiting: u64,
+    /// A later message could pass an unchecked one: see `checks`.
+    pub awaits_checks: bool,
+    /// The state time since which members are held, or 0.
+    pub held_since_ms: u64,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -112,6 +116,8 @@ impl Share {
             turn: 0,
             assigned_ms: 0,
             new_waiting: 0,
+            awaits_checks: false,
+            held_since_ms: 0,
             keys: OutboxKeys::default(),
             version,
             lane: None,
@@ -137,6 +143,7 @@ impl Share {
     }
 
     pub fn assign(&mut self, context: &mut ShareContext<'_>) {
+        self.review_checks(context.now_ms);
         let mut passes = 0;
         while self.has_waiting() && self.with_capacity().next().is_some() {
             let next = if self.has_affinity() {
@@ -168,6 +175,7 @@ impl Share {
                 continue;
             }
             context.updates.push(Arc::clone(&member.watcher_key));
+            self.handle_assigned(at, sequence, bytes, context.now_ms);
         }
     }
 
@@ -279,7 +287,7 @@ impl Share {
                         self.begin_move(at, sequence, context);
                     }
                     Fate::Returned | Fate::Accepted => {
-                        self.returned.insert(sequence);
+                        self.take_back(at, number, sequence);
                         self.members[at].note_open(number, given);
                         // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
@@ -287,6 +295,9 @@ impl Share {
                     Fate::Deferred => {
                         self.returned.insert(sequence);
                         is_busy = true;
+                    }
+                    Fate::Refused | Fate::TooLarge if number < self.members[at].old_rights_end => {
+                        self.take_back(at, number, sequence)
                     }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
@@ -329,7 +340,7 @@ impl Share {
             .map_or(u64::MAX, |one| one.taken_end);
         for (number, given) in self.members[at].leave() {
             match given {
-                Given::Offered(sequence) => drop(self.returned.insert(sequence)),
+                Given::Offered(sequence) => self.take_back(at, number, sequence),
                 Given::Moving(key) if context.level >= FeatureLevel::FLOWING_QUEUES => {
                     self.members[at].stray_moves.insert(key);
                 }
@@ -357,7 +368,7 @@ impl Share {
                 SentEnd::At(end) if is_exact && number < end => {
                     self.done(sequence, Fate::Abandoned, counts);
                 }
-                _ => drop(self.returned.insert(sequence)),
+                _ => self.take_back(at, number, sequence),
             }
         }
         self.handle_members_changed();

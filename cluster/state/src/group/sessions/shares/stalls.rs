@@ -91,5 +91,5 @@ pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {
 }
 
 pub(super) fn is_full(member: &Member) -> bool {
-    member.node.is_some() && !member.has_capacity()
+    member.node.is_some() && !member.has_room()
 }

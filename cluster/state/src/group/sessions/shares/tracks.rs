@@ -102,6 +102,28 @@ impl Tracks {
         }
     }
 
+    /// The oldest message of the same slot that this member has not refused.
+    pub fn first_of_slot(&self, sequence: u64, client: &Arc<[u8]>) -> Option<u64> {
+        let tracks = self.of_slot(self.keys.get(&sequence)?.slot);
+        let open = tracks.filter(|(key, _)| !key.refusers.contains(client));
+        open.filter_map(|(_, track)| track.messages.first().copied())
+            .min()
+    }
+
+    pub fn members_of_slot(&self, slot: u32) -> impl Iterator<Item = usize> {
+        self.of_slot(slot).filter_map(|(_, track)| track.member)
+    }
+
+    fn of_slot(&self, slot: u32) -> impl Iterator<Item = (&Arc<TrackKey>, &Track)> {
+        let start = TrackKey {
+            slot,
+            refusers: Vec::new(),
+        };
+        self.tracks
+            .range(start..)
+            .take_while(move |(key, _)| key.slot == slot)
+    }
+
     /// The oldest message that waits for this member.
     pub fn first_for(&self, member: usize) -> Option<u64> {
         let mut heads = self.heads.range((member, 0)..=(member, u64::MAX));

@@ -2,6 +2,7 @@
 
 mod backup;
 mod ceiling;
+mod checks;
 mod chunks;
 mod devices;
 mod ended_shares;
@@ -10,6 +11,7 @@ mod late;
 mod parking;
 mod refusals;
 mod sinks;
+mod team;
 
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, Overflow, Publication, QueueLimits, ReplayStep,

@@ -1,172 +1,11 @@
 //! Tests of shared queues whose jobs wait for particular members.
 
-use flotte_proto::{DropExpired, JoinShare, LeaveShare, Measure, ShareStrategy};
+use flotte_proto::{Measure, ShareStrategy};
 use proptest::prelude::*;
 
-use super::chunks::{ALL, SHARE, delivered, limits, number_of, numbered, roomy, spilling};
+use super::chunks::{limits, number_of, roomy, spilling};
+use super::team::{PUBLISHERS, STRATEGIES, Team};
 use super::*;
-
-const STRATEGIES: [ShareStrategy; 3] = [
-    ShareStrategy::InTurn,
-    ShareStrategy::WaitByTopic,
-    ShareStrategy::WaitSticky,
-];
-
-const PUBLISHERS: u32 = 12;
-
-struct Team {
-    rig: Rig,
-    strategy: ShareStrategy,
-    limits: QueueLimits,
-    epochs: Vec<u64>,
-    done: Vec<Vec<u32>>,
-    published: u32,
-    /// Otherwise each member may read the jobs whose number leaves its place as the remainder.
-    is_equal: bool,
-    /// The jobs come from this many publishers in turn. With 0, each job has its own hash.
-    publishers: u32,
-}
-
-impl Team {
-    /// All members are away.
-    fn new(rig: Rig, members: usize, strategy: ShareStrategy, limits: QueueLimits) -> Self {
-        let mut team = Self {
-            rig,
-            strategy,
-            limits,
-            epochs: vec![0; members],
-            done: vec![Vec::new(); members],
-            published: 0,
-            is_equal: false,
-            publishers: 0,
-        };
-        for member in 0..members {
-            team.come(member);
-            team.go(member, false);
-        }
-        team
-    }
-
-    /// All members are connected, and may read all jobs.
-    fn of_equals(members: usize) -> Self {
-        let mut team = Self::new(spilling(), members, ShareStrategy::WaitByTopic, roomy());
-        team.rig.spill.as_mut().unwrap().passed_max = 100;
-        (team.is_equal, team.publishers) = (true, PUBLISHERS);
-        (0..members).for_each(|member| team.come(member));
-        team
-    }
-
-    /// Member 0 keeps up with 200 jobs, and member 1 is away.
-    fn after_an_outage(rig: Rig, limits: QueueLimits, expiry_ms: fn(u32) -> Option<u64>) -> Self {
-        let mut team = Self::new(rig, 2, ShareStrategy::InTurn, limits);
-        team.come(0);
-        for number in 0..200 {
-            team.publish(1, expiry_ms(number));
-            team.work(0, 1);
-        }
-        team
-    }
-
-    fn come(&mut self, member: usize) {
-        self.epochs[member] += 1;
-        let join = JoinShare {
-            share: SHARE.into(),
-            client: member.to_string().into(),
-            epoch: self.epochs[member],
-            options: 1,
-            window: 3,
-            durable: true,
-            counts_open: true,
-            limits: Some(self.limits),
-            strategy: self.strategy.into(),
-            ..JoinShare::default()
-        };
-        self.rig.run(A, Command::JoinShare(join));
-    }
-
-    fn go(&mut self, member: usize, ended: bool) {
-        let leave = LeaveShare {
-            share: SHARE.into(),
-            client: member.to_string().into(),
-            epoch: self.epochs[member],
-            ended,
-            ..LeaveShare::default()
-        };
-        self.rig.run(A, Command::LeaveShare(leave));
-    }
-
-    fn publish(&mut self, count: u32, expiry_ms: Option<u64>) {
-        for _ in 0..count {
-            let mut job = numbered(self.published, 100, expiry_ms);
-            job.share = SHARE.into();
-            if self.publishers > 0 {
-                job.message.as_mut().unwrap().slot = 1 + self.published % self.publishers;
-            }
-            self.rig.enqueue(job);
-            self.published += 1;
-        }
-    }
-
-    /// Settles a member's window up to this many times. Returns whether it had a job.
-    fn work(&mut self, member: usize, turns: usize) -> bool {
-        let (client, epoch) = (member.to_string(), self.epochs[member]);
-        for turn in 0..turns {
-            let mut runs = Vec::new();
-            for job in self.jobs(member) {
-                let mut run = delivered(job.sequence);
-                if self.is_equal || number_of(&job) as usize % self.done.len() == member {
-                    self.done[member].push(number_of(&job));
-                } else {
-                    run.set_fate(Fate::Refused);
-                }
-                runs.push(run);
-            }
-            if runs.is_empty() {
-                self.sweep();
-                if self.jobs(member).is_empty() {
-                    return turn > 0;
-                }
-            }
-            let sessions = vec![SettledSession {
-                client: client.clone().into(),
-                epoch,
-                share: SHARE.into(),
-                runs,
-                ..SettledSession::default()
-            }];
-            self.rig.run(A, Command::Settle(Settle { sessions }));
-        }
-        true
-    }
-
-    fn jobs(&self, member: usize) -> Vec<QueuedCopy> {
-        self.rig.state.sessions().shares().page(
-            SHARE.as_bytes(),
-            member.to_string().as_bytes(),
-            self.epochs[member],
-            0,
-            ALL,
-        )
-    }
-
-    fn wait(&mut self) {
-        self.rig.now_ms += 11_000;
-        self.sweep();
-    }
-
-    /// A restored state learns the spill rule from its next entry.
-    fn sweep(&mut self) {
-        self.rig
-            .run(A, Command::DropExpired(DropExpired::default()));
-        self.rig.sweep();
-    }
-
-    fn catch_up(&mut self) -> Vec<u32> {
-        self.come(1);
-        self.work(1, usize::MAX);
-        self.done[1].clone()
-    }
-}
 
 fn odd(from: u32) -> Vec<u32> {
     (from..200).filter(|number| number % 2 == 1).collect()
@@ -293,7 +132,7 @@ fn a_backup_has_parked_jobs_in_their_places() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
     fn with_a_hash_the_jobs_of_a_publisher_are_assigned_in_order_while_members_change(

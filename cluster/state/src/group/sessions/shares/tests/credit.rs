@@ -23,6 +23,7 @@ fn report(
         1,
         vec![],
         Some(IntakeReport {
+            checked_end: 0,
             taken_end,
             credit,
             gives_back,
