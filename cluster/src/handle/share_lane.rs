@@ -1,6 +1,6 @@
 //! A member's connection to one session group that keeps the queue of its shared subscription, or a lane of that queue.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use flotte_cluster_base::id::GroupId;
@@ -34,6 +34,8 @@ pub(super) struct MemberLane {
     key: QueueKey,
     /// The log index of the first join. Reads never see an older state.
     joined: AtomicU64,
+    /// The version of the member's rights in the last committed join.
+    pub rights_version: AtomicU32,
     /// The log index of the last give-back, or [`NOT_JOINED`] until its commit. An older state still shows the copies that went back.
     gave_back: AtomicU64,
     /// One past the number of the last copy that was passed on to the client.
@@ -61,6 +63,7 @@ impl MemberLane {
             group,
             key,
             joined: AtomicU64::new(NOT_JOINED),
+            rights_version: AtomicU32::new(0),
             read_end: AtomicU64::new(0),
             has_updates: AtomicBool::new(false),
             watcher: OnceLock::new(),
@@ -103,6 +106,7 @@ impl MemberLane {
     pub fn join(
         self: &Arc<Self>,
         join: JoinShare,
+        rights_version: u32,
         done: impl FnOnce(JoinShareReply) + Send + 'static,
     ) {
         // Messages that the member has returned must reach the group before the join.
@@ -113,6 +117,8 @@ impl MemberLane {
                 done(reply);
             }
             if let Some(lane) = lane.upgrade() {
+                lane.rights_version
+                    .fetch_max(rights_version, Ordering::AcqRel);
                 lane.joined.fetch_min(index, Ordering::AcqRel);
                 let watchers = lane.node.remote.watchers(lane.group);
                 watchers.note(vec![lane.watcher_key()]);

@@ -79,6 +79,11 @@ impl ShareMembership {
         &self.filter
     }
 
+    /// The epoch of the connection.
+    pub fn epoch(&self) -> u64 {
+        self.key.epoch
+    }
+
     /// Tells whether the client has joined and has not left yet.
     pub fn is_member(&self) -> bool {
         *self.lanes.leaves.lock()
@@ -108,7 +113,11 @@ impl ShareMembership {
 
     /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
     /// If no group keeps a queue, the nodes serve all members directly.
-    pub fn join(&self, terms: ShareTerms) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
+    pub fn join(
+        &self,
+        terms: ShareTerms,
+        rights_version: u32,
+    ) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
         let level = self.node.meta.read().feature_level();
         self.window.store(terms.window, Ordering::Relaxed);
         let join = terms.join(self.key.clone(), level);
@@ -116,11 +125,14 @@ impl ShareMembership {
         let mut leaves = self.lanes.leaves.lock();
         *leaves = true;
         // A callback does this, because the caller may drop the future.
-        self.lanes.home.join(join.clone(), move |reply| {
-            let lanes = lanes.upgrade().filter(|_| !reply.elsewhere);
-            let others = lanes.and_then(|all| all.join_others(join, reply.lane));
-            let _ = done.send((reply, others));
-        });
+        self.lanes
+            .home
+            .join(join.clone(), rights_version, move |reply| {
+                let lanes = lanes.upgrade().filter(|_| !reply.elsewhere);
+                let others =
+                    lanes.and_then(|all| all.join_others(join, rights_version, reply.lane));
+                let _ = done.send((reply, others));
+            });
         drop(leaves);
         let (node, incarnation) = (Arc::clone(&self.node), Arc::clone(&self.incarnation));
         let (filter, share, home) = (
@@ -196,9 +208,11 @@ impl ShareMembership {
         )
     }
 
-    /// The lanes that the member knows. The home comes first.
-    pub fn lanes(&self) -> impl Iterator<Item = GroupId> {
-        self.lanes.all().map(|lane| lane.group)
+    /// The lanes that the member knows, each with the `rights_version` of its last committed join. The home comes first.
+    pub fn lanes(&self) -> impl Iterator<Item = (GroupId, u32)> {
+        self.lanes
+            .all()
+            .map(|lane| (lane.group, lane.rights_version.load(Ordering::Acquire)))
     }
 
     /// Notes that the client may get a copy from now on. A leave returns the later ones, also at QoS 2.
@@ -351,6 +365,7 @@ impl MemberLanes {
     fn join_others(
         &self,
         join: JoinShare,
+        rights_version: u32,
         lane: Option<ShareLane>,
     ) -> Option<Vec<oneshot::Receiver<JoinShareReply>>> {
         let leaves = self.leaves.lock();
@@ -375,7 +390,7 @@ impl MemberLanes {
         let join = join_of_lanes(join, lane);
         let replies = others.iter().map(|other| {
             let (done, reply) = oneshot::channel();
-            other.join(join.clone(), move |reply| {
+            other.join(join.clone(), rights_version, move |reply| {
                 let _ = done.send(reply);
             });
             reply

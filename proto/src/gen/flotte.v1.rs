@@ -3661,9 +3661,6 @@ pub struct QueueRecord {
     /// Since level 10: a later message could pass an unchecked one.
     #[prost(bool, tag = "96")]
     pub awaits_checks: bool,
-    /// Since level 10: the state time since which members are held, or 0.
-    #[prost(uint64, tag = "97")]
-    pub held_since_ms: u64,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
@@ -3733,6 +3730,12 @@ pub struct MemberRecord {
     /// Since level 10: the member waits for the checks of another one.
     #[prost(bool, tag = "15")]
     pub held: bool,
+    /// Since level 10: the state time since which others wait for the member's next check, or 0.
+    #[prost(uint64, tag = "16")]
+    pub holds_since_ms: u64,
+    /// Since level 10: the lane has ended the member's connection at this node.
+    #[prost(message, optional, tag = "17")]
+    pub fenced_at: ::core::option::Option<Owner>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {
@@ -4162,6 +4165,7 @@ pub enum Fate {
     /// Shared subscriptions, since level 5: the member may read the offered message, so it moves into the member's session.
     Accepted = 24,
     /// Shared subscriptions, since level 9: the member is busy and was not sent the message. Other members with capacity come first.
+    /// Since level 10, also a refusal under rights that the queue does not know yet.
     Deferred = 25,
 }
 impl Fate {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Client, Connect, Version, admin, block_on, connect, fresh, props, publish, unsubscribe, until,
 };
 
 use crate::access::acl::*;
-use crate::common::{VERSIONS, durable};
+use crate::common::{VERSIONS, durable, numbers, publish_numbers, take};
 
 /// The operator, who may do everything.
 const ROOT: &str = "[[rule]]\neffect = \"allow\"\nclient = \"root*\"\n";
@@ -235,6 +236,74 @@ fn a_reload_undoes_no_subscribe_or_unsubscribe_of_a_member() {
     std::thread::scope(|scope| {
         let member = scope.spawn(|| block_on(come_and_go));
         while !member.is_finished() {
+            reload(&node);
+        }
+    });
+}
+
+const STICKY: &str = "[shared]\nstrategy = \"sticky\"\n";
+const HIDDEN: &str = "[[rule]]\neffect = \"deny\"\ntopics = [\"open/x\"]\n";
+
+#[test]
+fn jobs_keep_their_order_when_a_busy_member_loses_a_topic() {
+    let files = Files::new("flotte", &format!("{ROOT}{RULES}"), STICKY);
+    let node = files.start();
+    block_on(async {
+        let narrow = props()
+            .u16(prop::RECEIVE_MAXIMUM, 4)
+            .u32(prop::SESSION_EXPIRY, 60);
+        let mut ann =
+            Client::connect(node.mqtt(), Version::V5, user("ann", "a").props(narrow)).await;
+        let mut other = Client::connect(node.mqtt(), Version::V5, connect("root-1")).await;
+        for member in [&mut ann, &mut other] {
+            member.subscribe("$share/g/open/#", 1).await;
+        }
+        let mut root = Client::connect(node.mqtt(), Version::V5, connect("root-2")).await;
+        ann.subscribe("ann/#", 1).await;
+        publish_numbers(&mut root, "ann/x", 0..4).await;
+        let mut open = Vec::new();
+        for _ in 0..4 {
+            open.push(ann.recv_publish().await);
+        }
+        publish_numbers(&mut root, "open/x", 0..2).await;
+        files.rules(&format!("{ROOT}{HIDDEN}{RULES}"));
+        reload(&node);
+        publish_numbers(&mut root, "open/x", 2..10).await;
+        for message in &open {
+            ann.acknowledge(message).await;
+        }
+        assert_eq!(numbers(&take(&mut other, 10).await), Vec::from_iter(0..10));
+    });
+}
+
+#[test]
+fn jobs_keep_their_order_while_the_rights_of_their_reader_come_and_go() {
+    let files = Files::new("flotte", &format!("{ROOT}{RULES}"), STICKY);
+    let node = files.start();
+    let work = async {
+        let mut away = Client::connect(node.mqtt(), Version::V5, of(Version::V5, "bob", "b")).await;
+        let mut ann = Client::connect(node.mqtt(), Version::V5, of(Version::V5, "ann", "a")).await;
+        for member in [&mut away, &mut ann] {
+            member.subscribe("$share/g/open/#", 1).await;
+        }
+        away.leave().await;
+        let mut root = Client::connect(node.mqtt(), Version::V5, connect("root")).await;
+        let ((), jobs) = tokio::join!(
+            publish_numbers(&mut root, "open/x", 0..3_000),
+            take(&mut ann, 3_000)
+        );
+        assert_eq!(numbers(&jobs), Vec::from_iter(0..3_000));
+    };
+    std::thread::scope(|scope| {
+        let member = scope.spawn(|| block_on(work));
+        for _ in 0..10 {
+            let before = denied(&node, "deliver");
+            files.rules(&format!("{ROOT}{HIDDEN}{RULES}"));
+            reload(&node);
+            until_blocking(Duration::from_secs(30), "refusals", || {
+                (member.is_finished() || denied(&node, "deliver") > before + 20.0).then_some(())
+            });
+            files.rules(&format!("{ROOT}{RULES}"));
             reload(&node);
         }
     });

@@ -215,3 +215,30 @@ fn a_member_that_cannot_read_a_topic_does_not_change_its_order() {
         }
     });
 }
+
+/// The node stays Up, because its lease is longer than the pause.
+#[test]
+fn a_member_whose_node_checks_nothing_loses_its_jobs_and_its_connection() {
+    block_on(async {
+        let cluster = Cluster::start_with(|launch| {
+            launch
+                .env("FLOTTE_SHARED__STRATEGY", "sticky")
+                .down_after(8 * RECOVERY)
+        });
+        let mut silent = limited(cluster.mqtt(2), 16, 200, 0).await;
+        let mut reader = come(cluster.mqtt(0), "reader").await;
+        for member in [&mut reader, &mut silent] {
+            member.subscribe("$share/g/#", 1).await;
+        }
+        reader.leave().await;
+        let mut publisher = reconnect(cluster.mqtt(0), Version::V5, connect("p")).await;
+        publisher.patience = RECOVERY;
+        cluster.nodes[2].pause();
+        publish_numbers(&mut publisher, &"t".repeat(300), 0..40).await;
+        let mut reader = come(cluster.mqtt(0), "reader").await;
+        reader.patience = 3 * RECOVERY;
+        assert_eq!(numbers(&take(&mut reader, 40).await), Vec::from_iter(0..40));
+        cluster.nodes[2].resume();
+        silent.expect_refused(&[0x9c]).await;
+    });
+}

@@ -112,14 +112,23 @@ impl Assigned {
     }
 
     /// Tells why the member may not read this job.
-    pub fn refusal(&self, session: &Session, output: &Output) -> Option<Fate> {
-        let rules = self.consumer.router.acl().rules();
-        let fate = self.delivery(session, rules.as_deref(), output).err();
+    pub fn refusal(
+        &self,
+        session: &Session,
+        rules: Option<&Rules>,
+        output: &Output,
+    ) -> Option<Fate> {
+        let fate = self.delivery(session, rules, output).err();
         fate.filter(|fate| matches!(fate, Fate::Refused | Fate::TooLarge))
     }
 
-    /// Puts a taken job into the output, or settles it. Returns whether it moves into the session. The caller flushes.
-    pub fn send(mut self, session: &Session, rules: Option<&Rules>, output: &mut Output) -> bool {
+    /// Puts a taken job into the output, or returns it with the fate to settle. The caller flushes.
+    pub fn send(
+        mut self,
+        session: &Session,
+        rules: Option<&Rules>,
+        output: &mut Output,
+    ) -> Option<(Self, Fate)> {
         self.consumer
             .member
             .note_sent(self.lane.group, self.copy.sequence);
@@ -129,10 +138,7 @@ impl Assigned {
                 .router
                 .tracer
                 .deliver(delivery, &session.client),
-            Err(fate) => {
-                self.settle(fate);
-                return fate == Fate::Accepted;
-            }
+            Err(fate) => return Some((self, fate)),
         };
         let stage = if self.copy.is_repeated {
             Stage::Repeated
@@ -145,7 +151,7 @@ impl Assigned {
             fate: AtomicI32::new(Fate::Handed.into()),
         }));
         let _ = output.enqueue_at(stage, delivery, now_ms());
-        false
+        None
     }
 
     fn delivery(

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use flotte_auth::acl::Rules;
 use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Turns, Way, Window};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::level::FeatureLevel;
@@ -15,14 +16,16 @@ use flotte_mqtt::session::Delivery;
 use tokio::sync::oneshot;
 
 use super::consumer::{Assigned, ShareConsumer};
+use super::membership::Member;
+use super::rights::{Reader, Rights};
 use crate::router::Router;
-use crate::session::{Output, Session, now_ms};
+use crate::session::{Output, Session, Wake, now_ms};
 
 /// The pause after a session group has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The address of a consumer, and the group of a lane.
-type LaneKey = (usize, GroupId);
+pub(super) type LaneKey = (usize, GroupId);
 
 /// The memberships of one connection in shared queues, and their jobs.
 #[derive(Debug, Default)]
@@ -48,26 +51,23 @@ pub(crate) struct Jobs {
     pub(super) work_reported_ms: u64,
 }
 
-#[derive(Debug)]
-pub(super) struct Member {
-    pub consumer: Arc<ShareConsumer>,
+/// What a member joins with.
+#[derive(Debug, Default)]
+pub(super) struct Added {
+    pub credit: Option<u32>,
+    pub rights: u64,
     pub terms: LaneTerms,
-    /// An UNSUBSCRIBE waits until this is dropped.
-    leaving: Option<oneshot::Sender<()>>,
-    /// The credit of its joins.
-    credit: u32,
-    /// The number of lanes and the terms that the intake knows.
-    known: (u32, LaneTerms),
 }
 
 impl Router {
-    /// Call before each join. Returns the credit to join with.
+    /// Call before each join.
     pub(super) fn add_member(
         &self,
-        session: &Session,
+        session: &Arc<Session>,
         consumer: &Arc<ShareConsumer>,
         terms: LaneTerms,
-    ) -> Option<u32> {
+        reader: Reader,
+    ) -> Option<Added> {
         let mut output = session.output().lock();
         (!session.is_ended()).then_some(())?;
 
@@ -75,18 +75,35 @@ impl Router {
         jobs.has_moves |= session.is_durable() && terms.is_exact;
         let credit = terms.credit_for(jobs.window(session, &output).free.max(1));
         let jobs = output.attach_jobs(jobs);
+        let rights = Rights::of(
+            reader,
+            &consumer.member.filter().filter,
+            session,
+            self.acl().rules().as_deref(),
+        );
         let at = jobs.place_of(address(consumer)).unwrap_or_else(|| {
-            jobs.members.push(Member {
-                consumer: Arc::clone(consumer),
-                terms,
-                credit,
-                known: Default::default(),
-                leaving: None,
-            });
+            jobs.members
+                .push(Member::new(consumer, terms, credit, rights.clone()));
             jobs.members.len() - 1
         });
-        jobs.members[at].terms = terms;
-        self.has_credit(jobs).then(|| jobs.members[at].credit)
+        let (has_credit, member) = (self.has_credit(jobs), &mut jobs.members[at]);
+        let rights_version = member.terms.rights_version;
+        member.terms = LaneTerms {
+            rights_version,
+            is_paused: member.terms.is_paused,
+            ..terms
+        };
+        member.set_rights(rights, &mut jobs.intake);
+        let added = Added {
+            credit: has_credit.then_some(member.credit),
+            rights: member.rights.hash,
+            terms: member.terms,
+        };
+        if added.terms.rights_version != rights_version {
+            // The untaken jobs go back before the join.
+            self.take_jobs(session, &mut output);
+        }
+        Some(added)
     }
 
     /// Stops taking jobs for a member. The result closes when those that it has taken are sent, or their lane hangs.
@@ -129,10 +146,8 @@ impl Router {
             return;
         };
         let (member, had_unseen) = (&mut jobs.members[at], !jobs.unseen.is_empty());
-        let checked_bytes_min = member
-            .terms
-            .checked_bytes_min
-            .filter(|_| jobs.intake.has_credit);
+        let checked_bytes_min = member.terms.checked_bytes_min;
+        let rules = checked_bytes_min.and_then(|_| self.acl().rules());
         let exact = session.stored().map_or(Way::Committed, |_| Way::Moved);
         loop {
             member.terms.is_paused = !self.fetched.may_read(&consumer.holding);
@@ -143,6 +158,11 @@ impl Router {
             };
             let now_ms = now_ms();
             for copy in page {
+                if copy.is_fence() {
+                    jobs.is_closed = true;
+                    output.signal().inspect(|signal| signal.raise(Wake::FENCED));
+                    continue;
+                }
                 let (number, way) = (copy.sequence, Way::of(&copy, exact));
                 let copy = Assigned::new(&member.consumer, lane, copy);
                 let checks = checked_bytes_min.is_some_and(|min| copy.bytes >= min as usize);
@@ -151,15 +171,22 @@ impl Router {
                     && (jobs.intake.has_credit || consumer.member.may_refuse())
                 {
                     jobs.unseen.push_back(copy);
-                } else if checks && let Some(fate) = copy.refusal(session, output) {
-                    copy.settle(fate);
-                } else {
-                    if checks {
-                        jobs.intake.handle_checked(key_of(&copy), number);
-                    }
-                    jobs.intake
-                        .handle_job(key_of(&copy), Job { number, way, copy }, now_ms);
+                    continue;
                 }
+                let (key, intake) = (key_of(&copy), &mut jobs.intake);
+                if checks {
+                    let refusal = copy.refusal(session, rules.as_deref(), output);
+                    member.review_rights(session, rules.as_deref(), intake);
+                    let counts = intake.knows_rights(key);
+                    if let Some(fate) = refusal.filter(|_| counts) {
+                        copy.settle(fate);
+                        continue;
+                    }
+                    if counts || way == Way::Repeated {
+                        intake.handle_checked(key, number);
+                    }
+                }
+                intake.handle_job(key, Job { number, way, copy }, now_ms);
             }
         }
         if !had_unseen && !jobs.unseen.is_empty() {
@@ -215,9 +242,17 @@ impl Router {
                     .message
                     .as_ref()
                     .is_some_and(|one| one.is_ordered() || one.retain_index() != 0);
-                if copy.send(session, rules.as_deref(), output) {
-                    jobs.has_ordered_moves |= is_ordered;
-                    jobs.intake.handle_accepted(key, is_ordered, now);
+                match copy.send(session, rules.as_deref(), output) {
+                    Some((job, Fate::Accepted)) => {
+                        job.settle(Fate::Accepted);
+                        jobs.has_ordered_moves |= is_ordered;
+                        jobs.intake.handle_accepted(key, is_ordered, now);
+                    }
+                    Some((job, fate @ (Fate::Refused | Fate::TooLarge))) => {
+                        jobs.refuse(&job, fate, session, rules.as_deref())
+                    }
+                    Some((job, fate)) => job.settle(fate),
+                    None => {}
                 }
                 // A full buffer is no lack of capacity, unless the socket is full too.
                 is_flushed = output.capacity() == 0;
@@ -301,6 +336,18 @@ impl Jobs {
             .position(|one| address(&one.consumer) == member)
     }
 
+    /// A lane would keep a refusal under the rights that it knows. If those are outdated, the job only goes back.
+    fn refuse(&mut self, job: &Assigned, fate: Fate, session: &Session, rules: Option<&Rules>) {
+        if let Some(at) = self.place_of(address(&job.consumer)) {
+            self.members[at].review_rights(session, rules, &mut self.intake);
+        }
+        job.settle(if self.intake.knows_rights(key_of(job)) {
+            fate
+        } else {
+            Fate::Deferred
+        });
+    }
+
     /// The window of a client that is behind on its own messages.
     fn turns(&mut self, session: &Session, output: &Output, now_ms: u64) -> Option<Window> {
         while self
@@ -341,22 +388,6 @@ impl Jobs {
     }
 }
 
-impl Member {
-    /// Tells the intake of new lanes and terms.
-    pub fn update(&mut self, intake: &mut Intake<LaneKey, Assigned>) {
-        let now = (self.consumer.member.lane_count(), self.terms);
-        if std::mem::replace(&mut self.known, now) != now {
-            for (at, group) in self.consumer.member.lanes().enumerate() {
-                let terms = LaneTerms {
-                    is_home: at == 0,
-                    ..self.terms
-                };
-                intake.handle_lane((address(&self.consumer), group), terms, self.credit);
-            }
-        }
-    }
-}
-
 /// Waits until the session shows the moved jobs. It is in another group than the queue, so its replica may lag.
 async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
     while let Some(session) = session.upgrade().filter(|one| !one.is_ended()) {
@@ -390,6 +421,6 @@ fn key_of(job: &Assigned) -> LaneKey {
 }
 
 /// It is unique while a [`Member`] or a job holds the consumer.
-fn address(consumer: &ShareConsumer) -> usize {
+pub(super) fn address(consumer: &ShareConsumer) -> usize {
     std::ptr::from_ref(consumer).addr()
 }

@@ -22,9 +22,11 @@ mod fetched_bytes;
 pub(super) mod jobs;
 mod lanes;
 pub(super) mod members;
+mod membership;
 pub(super) mod node_choice;
 mod pick;
 pub(super) mod queue;
+mod rights;
 mod stall;
 mod ticks;
 

@@ -1,6 +1,5 @@
 //! Joins local members of shared subscriptions to their durable queues, and ends their membership.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use flotte_cluster::handle::intake::LaneTerms;
@@ -18,6 +17,7 @@ use hashbrown::HashMap;
 use tokio::sync::oneshot;
 
 use super::consumer::ShareConsumer;
+use super::rights::Reader;
 use crate::router::Router;
 use crate::session::Session;
 
@@ -35,15 +35,6 @@ pub(in crate::router) enum Joining {
     Subscribes,
     /// The session has the subscription already.
     Continues,
-}
-
-/// Which jobs a member may read.
-#[derive(Debug, Clone, Copy)]
-struct Rights {
-    /// Another build may compute another hash. The member then only checks its refused jobs once more.
-    hash: u64,
-    /// It may read all smaller jobs.
-    refused_bytes_min: u32,
 }
 
 impl Router {
@@ -76,7 +67,11 @@ impl Router {
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
-        let rights = self.rights_of(session, filter, options.qos, id);
+        let reader = Reader {
+            packet_limit: session.output().lock().packet_limit(),
+            qos: options.qos,
+            subscription_id: id,
+        };
         let is_bound = matches!(
             self.strategy,
             Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
@@ -84,47 +79,28 @@ impl Router {
         let terms = LaneTerms {
             window,
             is_bound,
-            checked_bytes_min: rights.filter(|_| is_bound).map(|one| one.refused_bytes_min),
             is_exact: options.qos == QoS::ExactlyOnce,
             ..LaneTerms::default()
         };
-        let credit = self.add_member(session, &consumer, terms);
-        Some(consumer.member.join(ShareTerms {
+        let added = self
+            .add_member(session, &consumer, terms, reader)
+            .unwrap_or_default();
+        let terms = ShareTerms {
             options,
             id,
             window,
             is_durable,
-            credit,
+            credit: added.credit,
             is_known: joining == Joining::Continues,
             limits,
             strategy: strategy_of(self.strategy),
             lanes,
             // A live session numbers its messages by itself.
             ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
-            rights: rights.map_or(0, |one| one.hash),
-            checked_bytes_min: terms.checked_bytes_min,
-        }))
-    }
-
-    /// `None` if the member may read all jobs.
-    fn rights_of(
-        &self,
-        session: &Session,
-        filter: &SubscriptionFilter,
-        qos: QoS,
-        id: u32,
-    ) -> Option<Rights> {
-        let packet_limit = session.output().lock().packet_limit();
-        let rules = self.acl().rules().zip(session.subject());
-        let grant = rules.and_then(|(rules, who)| rules.partial_grant(&who, &filter.filter, qos));
-        // A queue counts more bytes for a job than its packet has.
-        let refused_bytes_min = if grant.is_some() { 0 } else { packet_limit? };
-        let mut hasher = DefaultHasher::new();
-        (packet_limit, grant, qos as u8, id).hash(&mut hasher);
-        Some(Rights {
-            hash: hasher.finish(),
-            refused_bytes_min,
-        })
+            rights: added.rights,
+            checked_bytes_min: added.terms.checked_bytes_min,
+        };
+        Some(consumer.member.join(terms, added.terms.rights_version))
     }
 
     fn known_consumer(
@@ -205,7 +181,9 @@ impl Router {
         let known = consumers
             .get(filter)
             .and_then(|all| all.get(&session.client));
-        if let Some(known) = known.filter(|known| known.is_of(session)) {
+        if let Some(known) =
+            known.filter(|known| known.is_of(session) && known.member.epoch() == session.epoch())
+        {
             return Some(Arc::clone(known));
         }
         let client = session.client.as_bytes();

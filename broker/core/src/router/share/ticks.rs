@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use flotte_cluster::handle::intake::TICK_MS;
 
-use super::jobs::{Jobs, Member};
+use super::jobs::Jobs;
+use super::membership::Member;
 use crate::router::Router;
 use crate::session::{Session, now_ms};
 

@@ -52,6 +52,10 @@ pub struct LaneTerms {
     pub is_alone: bool,
     /// The node has no memory to read the lane.
     pub is_paused: bool,
+    /// How often the member's rights have changed. Each time, all untaken jobs go back.
+    pub rights_version: u32,
+    /// The lane does not know the current rights yet, and gets no credit.
+    pub is_rejoining: bool,
 }
 
 /// What a lane is told.
@@ -86,6 +90,9 @@ pub(super) struct Lane<K, C> {
     must_report: bool,
     has_checked: bool,
     is_giving_back: bool,
+    /// The untaken jobs were assigned under other rights, and must go back.
+    is_outdated: bool,
+    gave_back_ms: u64,
     waiting: VecDeque<Waiting<C>>,
     committing: VecDeque<Job<C>>,
     /// The jobs in `committing` below this number may be sent.
@@ -109,6 +116,8 @@ impl<K, C> Lane<K, C> {
             must_report: false,
             has_checked: false,
             is_giving_back: false,
+            is_outdated: terms.rights_version > 0,
+            gave_back_ms: 0,
             waiting: VecDeque::new(),
             committing: VecDeque::new(),
             confirmed_end: 0,
@@ -116,6 +125,31 @@ impl<K, C> Lane<K, C> {
             moving_ahead: 0,
             reserved_ms: 0,
         }
+    }
+
+    pub fn set_terms(&mut self, terms: LaneTerms) {
+        if terms.rights_version != self.terms.rights_version {
+            self.is_outdated = true;
+            self.waiting.clear();
+        }
+        self.terms = terms;
+    }
+
+    pub fn knows_rights(&self) -> bool {
+        !self.is_outdated && !self.terms.is_rejoining
+    }
+
+    /// Other members may wait for checks that this node cannot make: a pause or a pending move hides the later jobs.
+    pub fn may_hide_unchecked(&self) -> bool {
+        self.terms.checked_bytes_min.is_some()
+            && self.credit() > 0
+            && (self.terms.is_paused || self.moving > 0)
+    }
+
+    /// Tells whether the untaken jobs must go back, even if the client has capacity.
+    pub fn must_give_back(&self, now_ms: u64) -> bool {
+        let is_blocked = self.may_hide_unchecked() && (self.terms.is_paused || self.hangs(now_ms));
+        self.is_outdated || is_blocked && now_ms >= self.gave_back_ms + HANG_MS
     }
 
     pub fn credit(&self) -> u32 {
@@ -152,6 +186,10 @@ impl<K, C> Lane<K, C> {
         if job.way == Way::Repeated {
             (self.report.taken_end, self.confirmed_end) = (job.number + 1, job.number + 1);
             return self.committing.push_back(job);
+        }
+        if !self.knows_rights() {
+            self.is_outdated = true;
+            return;
         }
         self.waiting.push_back(Waiting {
             job,
@@ -227,7 +265,9 @@ impl<K, C> Lane<K, C> {
     }
 
     pub fn would_rise_to(&self, credit: usize) -> bool {
-        !self.terms.is_paused && (self.credit() as usize) < credit.min(self.terms.window as usize)
+        self.knows_rights()
+            && !self.terms.is_paused
+            && (self.credit() as usize) < credit.min(self.terms.window as usize)
     }
 
     pub fn raise_to(&mut self, credit: usize) {
@@ -237,9 +277,10 @@ impl<K, C> Lane<K, C> {
         }
     }
 
-    pub fn give_back(&mut self) {
+    pub fn give_back(&mut self, now_ms: u64) {
         if !std::mem::replace(&mut self.is_giving_back, true) {
             self.waiting.clear();
+            (self.is_outdated, self.gave_back_ms) = (false, now_ms);
             self.report = Report {
                 credit: 0,
                 gives_back: true,

@@ -6,6 +6,7 @@
 //! 3. A take uses one credit. Each place that becomes free gives one to the lane with the least. A tick that finds unused capacity
 //!    raises all lanes to it.
 //! 4. At QoS 2, a take is committed before the job is sent. Until then it *reserves* its place.
+//! 5. If the member's rights change, all untaken jobs go back. A lane gets credit again when it knows the new rights.
 
 mod lane;
 mod limit;
@@ -79,7 +80,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
     /// Adds a lane with the credit of its join, or changes its terms.
     pub fn handle_lane(&mut self, key: K, terms: LaneTerms, credit: u32) {
         match self.lane(key) {
-            Some(lane) => lane.terms = terms,
+            Some(lane) => lane.set_terms(terms),
             None => self.lanes.push(Lane::new(key, terms, credit)),
         }
         self.limit
@@ -136,12 +137,20 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             .any(|lane| is_meant(lane.key) && lane.reserved(now_ms) > 0)
     }
 
+    /// Tells whether checks and refusals count in this lane. If not, its new jobs go back.
+    pub fn knows_rights(&self, key: K) -> bool {
+        self.lanes
+            .iter()
+            .any(|lane| lane.key == key && lane.knows_rights())
+    }
+
     pub fn needs_tick(&self) -> bool {
         let lacks_credit = |lane: &Lane<K, C>| lane.would_rise_to(self.capacity.max(1));
         self.lanes.iter().any(|lane| {
             lane.waiting() > 0
                 || lane.terms.is_paused
                 || lane.terms.is_leaving
+                || lane.may_hide_unchecked()
                 || lacks_credit(lane)
         })
     }
@@ -203,8 +212,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
                 Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
                 Some(waited_ms) => waited_ms >= TICK_MS || is_stuck,
             };
-            if is_due {
-                lane.give_back();
+            if is_due || lane.must_give_back(now_ms) {
+                lane.give_back(now_ms);
             }
             Some((lane.key, lane.poll_report()?))
         })

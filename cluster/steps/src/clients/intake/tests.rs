@@ -205,3 +205,69 @@ fn without_credit_a_busy_connection_defers_single_jobs() {
     bench.tick_after(DEFER_MS);
     assert!(bench.reports().is_empty() && bench.intake.poll_deferred(bench.now_ms).is_some());
 }
+
+const CHECKING: LaneTerms = LaneTerms {
+    window: 1,
+    is_home: true,
+    is_bound: true,
+    checked_bytes_min: Some(0),
+    is_exact: false,
+    is_leaving: false,
+    is_alone: false,
+    is_paused: false,
+    rights_version: 0,
+    is_rejoining: false,
+};
+
+#[test]
+fn after_new_rights_no_job_is_taken_until_the_lane_knows_them() {
+    let mut bench = Bench::new(1, CHECKING);
+    let terms = |rights_version, is_rejoining| LaneTerms {
+        rights_version,
+        is_rejoining,
+        ..CHECKING
+    };
+    bench.assign(0, Way::Direct, 0..2);
+    bench.intake.handle_lane(0, terms(1, true), 0);
+    bench.assign(0, Way::Direct, 2..3);
+    assert_eq!(
+        (bench.sent(), bench.reports()),
+        (vec![], vec![(0, 0, true)])
+    );
+    bench.tick_after(TICK_MS);
+    assert_eq!(bench.reports(), []);
+    assert!(!bench.intake.knows_rights(0));
+
+    bench.intake.handle_lane(0, terms(1, false), 0);
+    bench.tick_after(TICK_MS);
+    assert_eq!(bench.reports(), [(0, u32::MAX, false)]);
+
+    // The rights change once more during a give-back.
+    bench.intake.handle_lane(0, terms(2, false), 0);
+    let (_, report) = bench.intake.poll_report(bench.now_ms).unwrap();
+    bench.intake.handle_lane(0, terms(3, false), 0);
+    assert_eq!(bench.reports(), []);
+    bench.intake.handle_committed(0, report, true, bench.now_ms);
+    assert_eq!(bench.reports(), [(0, 0, true)]);
+    bench.assign(0, Way::Direct, 3..4);
+    assert_eq!(bench.sent(), [(0, 3)]);
+}
+
+#[test]
+fn jobs_that_the_node_cannot_check_go_back() {
+    let mut bench = Bench::new(1, CHECKING);
+    bench.assign(1, Way::Moved, 0..1);
+    assert_eq!((bench.sent(), bench.reports()), (vec![(1, 0)], vec![]));
+    assert!(bench.intake.needs_tick());
+    bench.intake.handle_lane(
+        0,
+        LaneTerms {
+            is_paused: true,
+            ..CHECKING
+        },
+        0,
+    );
+    assert_eq!(bench.reports(), [(0, 0, true)]);
+    bench.tick_after(HANG_MS);
+    assert_eq!(bench.reports(), [(1, 0, true)]);
+}

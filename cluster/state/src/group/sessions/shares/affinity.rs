@@ -143,7 +143,7 @@ impl Share {
             && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity)
             && !self.waits_for_parking();
-        may_pass || self.is_hold_over(now_ms) || self.stalled(now_ms, false).is_some()
+        may_pass || self.overdue(now_ms).is_some() || self.stalled(now_ms, false).is_some()
     }
 
     /// Makes a member the last choice of `WaitSticky`.

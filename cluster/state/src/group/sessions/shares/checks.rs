@@ -6,36 +6,49 @@
 //! - The members have changed, and the slot has a new member. That one is *held* until the check is reported.
 //! - A member gives back a message that it may read. Others may have refused later ones without seeing it. So it is *pinned*: it stays
 //!   in memory, goes before those later ones, and holds their members while it is unchecked.
+//!
+//! A member that holds others for too long is *fenced*: it leaves as if its node had died. The node then closes the connection.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::affinity::slot_of;
 use super::member::Member;
-use super::share::Share;
+use super::share::{SentEnd, Share, ShareContext};
 
-/// The node of a member may be dead. After this time, all messages count as checked.
-const HOLD_MS: u64 = 5_000;
+/// A node that reaches the lane checks its messages, or gives them back, within 5 s.
+const HOLD_MS: u64 = 7_500;
 
 impl Share {
     /// Decides which members are held.
-    pub fn review_checks(&mut self, now_ms: u64) {
+    pub fn review_checks(&mut self, context: &mut ShareContext<'_>) {
         if !std::mem::take(&mut self.awaits_checks) {
             return;
         }
-        let is_over = self.is_hold_over(now_ms) || !self.has_affinity();
+        let has_affinity = self.has_affinity();
         for member in &mut self.members {
             member.is_held = false;
-            if is_over {
+            if !has_affinity {
                 member.checked_end = member.end();
             }
         }
         for at in 0..self.members.len() {
+            let since_ms = match std::mem::take(&mut self.members[at].holds_since_ms) {
+                0 => context.now_ms,
+                since_ms => since_ms,
+            };
             for sequence in Vec::from_iter(self.members[at].unchecked()) {
-                self.hold_for(at, sequence, now_ms);
+                self.hold_for(at, sequence, since_ms);
             }
         }
-        if !self.members.iter().any(|one| one.is_held) {
-            self.held_since_ms = 0;
+        if let Some(at) = self.overdue(context.now_ms) {
+            let node = self.members[at].node;
+            self.leave(at, SentEnd::Unknown, context);
+            self.members[at].fenced_at = node;
+            context
+                .updates
+                .push(Arc::clone(&self.members[at].watcher_key));
+            self.review_checks(context);
         }
     }
 
@@ -50,7 +63,7 @@ impl Share {
     }
 
     /// Holds those who could pass an unchecked message of this member.
-    fn hold_for(&mut self, at: usize, sequence: u64, now_ms: u64) {
+    fn hold_for(&mut self, at: usize, sequence: u64, since_ms: u64) {
         let mut others = Vec::from_iter(self.member_of(sequence));
         if self.queue.is_pinned(sequence) {
             self.awaits_checks = true;
@@ -58,14 +71,17 @@ impl Share {
         }
         for other in others.into_iter().filter(|other| *other != at) {
             (self.members[other].is_held, self.awaits_checks) = (true, true);
-            if self.held_since_ms == 0 {
-                self.held_since_ms = now_ms;
+            if self.members[at].holds_since_ms == 0 {
+                self.members[at].holds_since_ms = since_ms;
             }
         }
     }
 
-    pub fn is_hold_over(&self, now_ms: u64) -> bool {
-        self.held_since_ms != 0 && now_ms >= self.held_since_ms + HOLD_MS
+    /// The place of a member that must be fenced.
+    pub fn overdue(&self, now_ms: u64) -> Option<usize> {
+        self.members
+            .iter()
+            .position(|one| one.holds_since_ms != 0 && now_ms >= one.holds_since_ms + HOLD_MS)
     }
 
     /// Lets a message wait again that a member had under this number, and has not refused.

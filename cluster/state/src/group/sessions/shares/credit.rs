@@ -29,9 +29,14 @@ impl Share {
             gives_back,
             checked_end,
         } = report;
-        self.members[at].checked_end = checked_end.max(self.members[at].checked_end);
+        let member = &mut self.members[at];
+        if checked_end > member.checked_end {
+            (member.checked_end, member.holds_since_ms) = (checked_end, 0);
+        }
+        // The repeats of a previous connection stay, and use no credit.
+        let untaken = taken_end.max(member.repeated_end);
         if let Some(random) = gives_back {
-            for (number, sequence) in Vec::from_iter(self.members[at].unmoved(taken_end)) {
+            for (number, sequence) in Vec::from_iter(self.members[at].unmoved(untaken)) {
                 self.members[at].remove(number);
                 self.take_back(at, number, sequence);
             }
@@ -43,8 +48,7 @@ impl Share {
             self.turn = random as usize % self.members.len();
         }
         let member = &mut self.members[at];
-        // The repeats of a previous connection use no credit.
-        let used = member.unmoved(taken_end.max(member.repeated_end)).count();
+        let used = member.unmoved(untaken).count();
         member.credit = Some(Credit {
             taken_end,
             left: credit.saturating_sub(used as u32),

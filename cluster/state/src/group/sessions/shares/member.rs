@@ -90,6 +90,10 @@ pub(super) struct Member {
     pub old_rights_end: u64,
     /// The member waits for the checks of another one.
     pub is_held: bool,
+    /// The state time since which others wait for the member's next check, or 0.
+    pub holds_since_ms: u64,
+    /// The node of a fenced connection, which has still to close it.
+    pub fenced_at: Option<NodeRef>,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -182,6 +186,8 @@ impl Member {
             checked_end: 0,
             old_rights_end: 0,
             is_held: false,
+            holds_since_ms: 0,
+            fenced_at: None,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
@@ -356,7 +362,7 @@ impl Member {
     /// Marks the member as offline and returns its assigned messages with their numbers. The numbering does not restart.
     pub fn leave(&mut self) -> Vec<(u64, Given)> {
         (self.node, self.bytes, self.credit) = (None, 0, None);
-        (self.full_since_ms, self.is_stalled) = (0, false);
+        (self.full_since_ms, self.is_stalled, self.fenced_at) = (0, false, None);
         let given = std::mem::take(&mut self.given).into_iter();
         given.map(|(number, (given, _))| (number, given)).collect()
     }

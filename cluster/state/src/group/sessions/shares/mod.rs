@@ -322,7 +322,8 @@ impl Shares {
     pub fn home_of(&self, watcher: &[u8]) -> Option<NodeRef> {
         let (share, client) = member::parts_of(watcher)?;
         let share = self.all.get(std::str::from_utf8(share).ok()?)?;
-        share.members[share.place_of(client)?].node
+        let member = &share.members[share.place_of(client)?];
+        member.node.or(member.fenced_at)
     }
 
     /// Returns a command to commit for each member or former member whose node is gone.
@@ -437,13 +438,14 @@ impl Share {
                     .updates
                     .push(Arc::clone(&self.members[at].watcher_key));
             }
+        } else if self.members[at].fenced_at.is_some() {
+            return Some(self.wanted());
         }
         if needs_queue(join) {
             (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
         }
 
         let member = &mut self.members[at];
-
         let keeps_rights = terms.rights != 0 && terms.rights == member.terms.rights;
         member.connect(join.epoch, node, terms);
         if keeps_rights {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotte_cluster_base::id::NodeRef;
 use flotte_proto::given_record::State;
 use flotte_proto::{
     FormerMemberRecord, GivenRecord, IntakeReport, JoinShare, LeftOpenRecord, MemberRecord,
@@ -74,7 +75,7 @@ impl Shares {
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         share.new_waiting = record.new_waiting;
-        (share.awaits_checks, share.held_since_ms) = (record.awaits_checks, record.held_since_ms);
+        share.awaits_checks = record.awaits_checks;
         share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -108,6 +109,8 @@ impl Shares {
             restored.repeated_end = member.repeated_end;
             (restored.checked_end, restored.is_held) = (member.checked_end, member.held);
             restored.old_rights_end = member.old_rights_end;
+            restored.holds_since_ms = member.holds_since_ms;
+            restored.fenced_at = member.fenced_at.map(node_ref);
             restored.passed_chunks = member.passed_chunks as usize;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
             restored.stray_moves.extend(member.stray_moves);
@@ -157,7 +160,6 @@ impl Share {
             assigned_ms: self.assigned_ms,
             new_waiting: self.new_waiting,
             awaits_checks: self.awaits_checks,
-            held_since_ms: self.held_since_ms,
             lane: self.lane,
         }
     }
@@ -180,6 +182,11 @@ fn former_record((name, former): (&Bytes, &Former)) -> FormerMemberRecord {
 fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
     let open = member.left_open.iter();
     let open = open.map(|(&number, &sequence)| LeftOpenRecord { number, sequence });
+    let owner = |node: NodeRef| Owner {
+        node_id: node.node.0,
+        incarnation: node.incarnation,
+        epoch: member.epoch,
+    };
     MemberRecord {
         terms: Some(JoinShare {
             share: Bytes::new(),
@@ -203,11 +210,8 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             rights: member.terms.rights,
             checked_bytes_min: member.terms.checked_bytes_min,
         }),
-        owner: member.node.map(|node| Owner {
-            node_id: node.node.0,
-            incarnation: node.incarnation,
-            epoch: member.epoch,
-        }),
+        owner: member.node.map(owner),
+        fenced_at: member.fenced_at.map(owner),
         first: member.first(),
         given: given_records(member),
         refused,
@@ -223,6 +227,7 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
         checked_end: member.checked_end,
         old_rights_end: member.old_rights_end,
         held: member.is_held,
+        holds_since_ms: member.holds_since_ms,
         passed_chunks: member.passed_chunks as u32,
         stray_moves: member.stray_moves.iter().copied().collect(),
     }

@@ -56,8 +56,6 @@ pub(super) struct Share {
     pub new_waiting: u64,
     /// A later message could pass an unchecked one: see `checks`.
     pub awaits_checks: bool,
-    /// The state time since which members are held, or 0.
-    pub held_since_ms: u64,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -117,7 +115,6 @@ impl Share {
             assigned_ms: 0,
             new_waiting: 0,
             awaits_checks: false,
-            held_since_ms: 0,
             keys: OutboxKeys::default(),
             version,
             lane: None,
@@ -143,7 +140,7 @@ impl Share {
     }
 
     pub fn assign(&mut self, context: &mut ShareContext<'_>) {
-        self.review_checks(context.now_ms);
+        self.review_checks(context);
         let mut passes = 0;
         while self.has_waiting() && self.with_capacity().next().is_some() {
             let next = if self.has_affinity() {
@@ -293,7 +290,7 @@ impl Share {
                         self.members[at].terms.window = 0;
                     }
                     Fate::Deferred => {
-                        self.returned.insert(sequence);
+                        self.take_back(at, number, sequence);
                         is_busy = true;
                     }
                     Fate::Refused | Fate::TooLarge if number < self.members[at].old_rights_end => {
@@ -301,6 +298,7 @@ impl Share {
                     }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
+                        self.members[at].holds_since_ms = 0;
                         self.new_waiting += u64::from(context.level >= FeatureLevel::CHUNKS);
                         let last = if fate == Fate::Refused {
                             Fate::Denied
@@ -413,6 +411,9 @@ impl Share {
 
     /// Returns a member's copies starting at `from`, within the limits. A copy that was moved to the session has no message.
     pub fn page(&self, member: &Member, from: u64, size: PageSize) -> Vec<QueuedCopy> {
+        if member.fenced_at.is_some() && from <= member.end() {
+            return vec![QueuedCopy::fence(member.end())];
+        }
         let (numbered, mut taken) = (member.given(from), 0);
         // To keep the order, later messages wait for a pending move.
         let numbered = numbered.take_while(|(_, given, _)| !matches!(given, Given::Moving(_)));

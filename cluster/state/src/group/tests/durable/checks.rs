@@ -47,8 +47,8 @@ fn refusals_last_until_the_rights_change() {
 }
 
 #[test]
-fn the_new_member_of_a_slot_waits_for_a_check_but_not_for_a_dead_node() {
-    for is_dead in [false, true] {
+fn the_new_member_of_a_slot_waits_for_a_check_or_a_fence() {
+    for is_silent in [false, true] {
         let mut team = team(2, ShareStrategy::WaitByTopic, 1);
         team.is_equal = true;
         (0..2).for_each(|member| team.come(member));
@@ -56,14 +56,26 @@ fn the_new_member_of_a_slot_waits_for_a_check_but_not_for_a_dead_node() {
         let owner = usize::from(jobs(&team, 0).is_empty());
         team.go(owner, false);
         team.come(owner);
+        team.rig.now_ms += 7_000;
+        team.sweep();
         assert!(jobs(&team, owner).is_empty());
-        if is_dead {
-            team.rig.now_ms += 5_000;
-            team.sweep();
-        } else {
+        if !is_silent {
             team.check(1 - owner);
         }
-        assert_eq!(jobs(&team, owner), [3, 4, 5]);
+        team.rig.state = team.rig.restored();
+        team.rig.now_ms += 500;
+        team.sweep();
+        assert_eq!(
+            jobs(&team, owner),
+            if is_silent { [0, 1, 2] } else { [3, 4, 5] }
+        );
+
+        team.rig.state = team.rig.restored();
+        team.join(1 - owner);
+        assert_eq!(team.jobs(1 - owner)[0].is_fence(), is_silent);
+        team.come(1 - owner);
+        team.go(owner, false);
+        assert_eq!(jobs(&team, 1 - owner), [0, 1, 2]);
     }
 }
 
@@ -72,7 +84,7 @@ proptest! {
 
     #[test]
     fn the_only_reader_gets_a_publisher_in_order_while_members_change(
-        events in prop::collection::vec((0..16u8, 0..3usize, 1..8u32), 60..120),
+        events in prop::collection::vec((0..18u8, 0..3usize, 1..8u32), 60..120),
         strategy in prop::sample::select(&STRATEGIES[1..]),
         publishers in 1..4u32,
     ) {
@@ -89,6 +101,7 @@ proptest! {
                     }
                     7..10 => team.publish(count, None),
                     10..14 => team.check(member),
+                    14..16 => team.wait(),
                     _ => drop(team.work(member, 1)),
                 }
             }

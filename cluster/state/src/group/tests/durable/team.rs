@@ -126,7 +126,7 @@ impl Team {
     pub fn work(&mut self, member: usize, turns: usize) -> bool {
         for turn in 0..turns {
             let mut runs = Vec::new();
-            for job in self.jobs(member) {
+            for job in self.jobs(member).into_iter().filter(|job| !job.is_fence()) {
                 let mut run = delivered(job.sequence);
                 if self.may_read(member, &job) {
                     self.done[member].push(number_of(&job));
@@ -159,7 +159,7 @@ impl Team {
     fn report(&mut self, member: usize, gives_back: Option<u32>) {
         let mut jobs = self.jobs(member);
         let checked_end = jobs.last().map_or(0, |job| job.sequence + 1);
-        jobs.retain(|job| !self.may_read(member, job));
+        jobs.retain(|job| !job.is_fence() && !self.may_read(member, job));
         let runs = jobs.iter().map(|job| SettledRun {
             fate: Fate::Refused.into(),
             ..delivered(job.sequence)
