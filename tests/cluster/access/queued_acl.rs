@@ -259,6 +259,9 @@ fn jobs_keep_their_order_when_a_busy_member_loses_a_topic() {
             member.subscribe("$share/g/open/#", 1).await;
         }
         let mut root = Client::connect(node.mqtt(), Version::V5, connect("root-2")).await;
+        // A member that has taken nothing for long would give its jobs back at once.
+        publish_numbers(&mut root, "open/y", 0..1).await;
+        take(&mut ann, 1).await;
         ann.subscribe("ann/#", 1).await;
         publish_numbers(&mut root, "ann/x", 0..4).await;
         let mut open = Vec::new();
