@@ -23,6 +23,8 @@ pub struct DurableSession {
     held: BTreeMap<u64, u64>,
     /// The messages sent to the client, by sequence number.
     sent: BTreeMap<u64, u64>,
+    /// For each of them, the DUP flag by the epoch of the connection.
+    dups: BTreeMap<u64, BTreeMap<u64, bool>>,
     /// The sent messages that the client has not acknowledged.
     unacked: BTreeMap<u64, u64>,
     /// The number of the last message sent, by publishing connection and topic.
@@ -187,7 +189,10 @@ impl Oracle {
             let what = format!("c{client} got {before:?} and {message} as {sequence}");
             return self.fail("sequence", what);
         }
-        if before.is_some() && !is_repeated {
+        // A node that has not heard of a takeover may send after the next connection. So the epochs decide which copy is the repeat.
+        let dups = session.dups.entry(sequence).or_default();
+        dups.insert(epoch, is_repeated);
+        if !dups.values().skip(1).all(|is_repeated| *is_repeated) {
             let what = format!("c{client} got message {message} again without DUP");
             return self.fail("sequence", what);
         }

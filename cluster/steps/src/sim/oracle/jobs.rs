@@ -155,7 +155,11 @@ impl Jobs {
                 }
                 Command::Settle(settle) => {
                     for one in &settle.sessions {
-                        if one.runs.iter().any(|run| run.fate() == Fate::Returned) {
+                        // Only here does an untaken job go to another member. The other shares must keep their order.
+                        let gives_back =
+                            one.intake.is_some_and(|report| report.gives_back.is_some())
+                                && filter_of(&one.share) == Some(IN_TURN);
+                        if gives_back || one.runs.iter().any(|run| run.fate() == Fate::Returned) {
                             self.disturb(&one.share);
                         }
                     }
