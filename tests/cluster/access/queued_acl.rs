@@ -10,6 +10,7 @@ use flotte_tests::{
 
 use crate::access::acl::*;
 use crate::common::{VERSIONS, durable, numbers, publish_numbers, take};
+use crate::routing::durable_shares::{say, take_from};
 
 /// The operator, who may do everything.
 const ROOT: &str = "[[rule]]\neffect = \"allow\"\nclient = \"root*\"\n";
@@ -304,10 +305,46 @@ fn jobs_keep_their_order_while_the_rights_of_their_reader_come_and_go() {
             files.rules(&format!("{ROOT}{HIDDEN}{RULES}"));
             reload(&node);
             until_blocking(Duration::from_secs(30), "refusals", || {
-                (member.is_finished() || denied(&node, "deliver") > before + 20.0).then_some(())
+                (member.is_finished() || denied(&node, "deliver") > before).then_some(())
             });
             files.rules(&format!("{ROOT}{RULES}"));
             reload(&node);
+        }
+    });
+}
+
+#[test]
+fn no_qos_2_job_is_lost_when_its_member_loses_the_topic() {
+    let files = Files::new("flotte", &format!("{ROOT}{RULES}"), "");
+    let node = files.start();
+    let work = async {
+        let mut members = Vec::new();
+        for packet in [of(Version::V5, "ann", "a"), durable(Version::V5, "root-1")] {
+            let mut member = Client::connect(node.mqtt(), Version::V5, packet).await;
+            member.subscribe("$share/g/open/#", 2).await;
+            members.push(member);
+        }
+        for from in (0..200).step_by(20) {
+            let ((), mut jobs) = tokio::join!(
+                say(node.mqtt(), "open/x", 2, from, from + 20),
+                take_from(&mut members, 20)
+            );
+            jobs.sort_unstable();
+            assert_eq!(jobs, Vec::from_iter(from..from + 20));
+        }
+    };
+    std::thread::scope(|scope| {
+        let members = scope.spawn(|| block_on(work));
+        let hidden = format!("{HIDDEN}user = \"ann\"\n");
+        for rule in [&hidden, ""]
+            .iter()
+            .cycle()
+            .take_while(|_| !members.is_finished())
+        {
+            files.rules(&format!("{ROOT}{rule}{RULES}"));
+            reload(&node);
+            // Jobs must move between two changes.
+            std::thread::sleep(Duration::from_millis(30));
         }
     });
 }

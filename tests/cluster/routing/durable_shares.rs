@@ -19,7 +19,7 @@ pub(super) async fn come(node: SocketAddr, id: &str) -> Client {
 }
 
 /// Publishes the numbers `from..to` and waits for each acknowledgement.
-pub(super) async fn say(node: SocketAddr, topic: &str, qos: u8, from: u64, to: u64) {
+pub(crate) async fn say(node: SocketAddr, topic: &str, qos: u8, from: u64, to: u64) {
     let mut publisher = reconnect(node, Version::V5, connect(fresh("p"))).await;
     publisher.patience = RECOVERY;
     for (number, id) in (from..to).zip(1..) {
@@ -30,7 +30,7 @@ pub(super) async fn say(node: SocketAddr, topic: &str, qos: u8, from: u64, to: u
 }
 
 /// Receives and acknowledges `count` messages in total, from any of the members.
-pub(super) async fn take_from(members: &mut [Client], count: usize) -> Vec<u64> {
+pub(crate) async fn take_from(members: &mut [Client], count: usize) -> Vec<u64> {
     let mut got = Vec::new();
     let until = tokio::time::Instant::now() + RECOVERY;
     while got.len() < count {

@@ -3,7 +3,7 @@
 pub mod barrier;
 mod bridge_remotes;
 mod bridges;
-mod durable_shares;
+pub(crate) mod durable_shares;
 pub mod lanes;
 mod last_publishes;
 mod many_retained;

@@ -91,7 +91,13 @@ impl Router {
         if output.counts() == (0, 0) {
             return;
         }
-        let shared = output.withdraw(is_denied);
+        let jobs = output.detach_jobs();
+        let shared = output.withdraw(|copy| {
+            is_denied(copy) && !jobs.as_ref().is_some_and(|jobs| jobs.has_taken(copy))
+        });
+        if let Some(jobs) = jobs {
+            output.attach_jobs(jobs);
+        }
         drop(output);
         self.redeliver(shared, None);
     }

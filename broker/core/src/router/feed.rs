@@ -86,6 +86,7 @@ impl Router {
                 false => allowed_qos(rules, &self.notices, topic, session, delivery.qos),
             };
             match allowed {
+                None if output.jobs().is_some_and(|jobs| jobs.has_taken(&delivery)) => {}
                 None => void = Some(Settled::Dropped(DropReason::Denied)),
                 // A copy that may already have been sent keeps its QoS.
                 Some(qos) if stage == Stage::New => delivery.qos = delivery.qos.min(qos),

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotte_auth::acl::Rules;
+use flotte_cluster::handle::QueuedCopy;
 use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Turns, Way, Window};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::level::FeatureLevel;
@@ -42,8 +43,10 @@ pub(crate) struct Jobs {
     /// The session is durable, and has had a shared subscription at QoS 2.
     has_moves: bool,
     has_ordered_moves: bool,
-    /// For each moved job that may be unsent, the end of the session's queue when it showed.
-    moved_ends: VecDeque<u64>,
+    /// While there are rules, the jobs on their way into the session. Their reservations bound them.
+    moving: VecDeque<(LaneKey, QueuedCopy)>,
+    /// For each moved job that may be unsent, the end of the session's queue when it showed, and its copy from `moving`.
+    moved_ends: VecDeque<(u64, Option<QueuedCopy>)>,
     pub(super) is_ticking: bool,
     /// The jobs of the client at the last look, and whether it has completed one since the lanes last heard of that.
     pub(super) open: usize,
@@ -129,6 +132,8 @@ impl Router {
                 .retain(|one| address(&one.consumer) != address(consumer));
             jobs.intake
                 .handle_leave(|(member, _)| member == address(consumer));
+            jobs.moving
+                .retain(|((member, _), _)| *member != address(consumer));
         }
     }
 
@@ -245,6 +250,8 @@ impl Router {
                 match copy.send(session, rules.as_deref(), output) {
                     Some((job, Fate::Accepted)) => {
                         job.settle(Fate::Accepted);
+                        jobs.moving
+                            .extend(rules.is_some().then(|| (key, job.copy.clone())));
                         jobs.has_ordered_moves |= is_ordered;
                         jobs.intake.handle_accepted(key, is_ordered, now);
                     }
@@ -330,6 +337,19 @@ impl ShareConsumer {
 }
 
 impl Jobs {
+    /// Tells whether a copy of the session's queue is a job that this connection has taken under earlier rules. It counts as sent,
+    /// because no other member can get it any more.
+    pub(in crate::router) fn has_taken(&self, copy: &Delivery) -> bool {
+        let moved = self.moved_ends.iter().filter_map(|(_, job)| job.as_ref());
+        let jobs = moved.chain(self.moving.iter().map(|(_, job)| job));
+        jobs.filter_map(|job| job.message.as_ref())
+            .filter(|job| job.payload_bytes() == copy.message.payload.len())
+            .filter_map(|job| job.publication().ok())
+            .any(|job| {
+                job.topic == copy.message.topic.as_str() && job.payload == copy.message.payload
+            })
+    }
+
     fn place_of(&self, member: usize) -> Option<usize> {
         self.members
             .iter()
@@ -352,7 +372,7 @@ impl Jobs {
     fn turns(&mut self, session: &Session, output: &Output, now_ms: u64) -> Option<Window> {
         while self
             .moved_ends
-            .pop_front_if(|end| *end <= output.stored_sent_end())
+            .pop_front_if(|(end, _)| *end <= output.stored_sent_end())
             .is_some()
         {}
         let is_moved = |copy: &Delivery| {
@@ -404,8 +424,12 @@ async fn catch_up(router: Arc<Router>, session: Weak<Session>) {
         let Some(jobs) = output.jobs() else { return };
         for job in jobs.unseen.drain(..count.min(jobs.unseen.len())) {
             jobs.intake.handle_arrived(key_of(&job), now_ms());
+            let at = jobs.moving.iter().position(|(key, _)| *key == key_of(&job));
+            let copy = at
+                .and_then(|at| jobs.moving.remove(at))
+                .map(|(_, copy)| copy);
             jobs.seen.push_back(job);
-            jobs.moved_ends.push_back(stored.known_end());
+            jobs.moved_ends.push_back((stored.known_end(), copy));
         }
         let is_done = jobs.unseen.is_empty();
         drop(output);
