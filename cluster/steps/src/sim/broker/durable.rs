@@ -204,6 +204,11 @@ impl Process {
             loop {
                 let from = self.durable(conn).map_or(0, |durable| durable.next);
                 let page = self.remote_page(ctx, client, epoch, from);
+                if page.is_none() && !self.is_local(ctx.group_of(client), epoch) {
+                    // Like the broker, wait until the replica has applied the Open.
+                    self.queues_changed(Some(&[(*client_id(client)).into()]));
+                    break;
+                }
                 let page = page.unwrap_or_else(|| self.page(ctx, client, epoch, from));
                 let Some(last) = page.last() else { break };
                 let next = last.sequence + 1;

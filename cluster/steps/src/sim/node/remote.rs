@@ -109,7 +109,7 @@ impl Process {
     }
 
     /// Whether the local replica has applied the Open of a connection.
-    fn is_local(&mut self, group: GroupId, epoch: u64) -> bool {
+    pub fn is_local(&mut self, group: GroupId, epoch: u64) -> bool {
         let opened = self.reads(group).opens[&epoch];
         self.replicas
             .get(&group)
