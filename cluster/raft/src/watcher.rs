@@ -76,9 +76,6 @@ impl Watcher {
                 let changed = self
                     .status
                     .send_if_modified(|status| status::update(status, &seen));
-                if changed {
-                    gauges.show(&self.status.borrow());
-                }
                 let leads = seen.state == ServerState::Leader;
                 (changed, leads, seen.running_state.clone().err())
             };
@@ -111,6 +108,8 @@ impl Watcher {
         }
         self.status
             .send_modify(|status| status.role = Role::Stopped);
+        // A scrape sets these gauges for the replicas that the node holds. A removed one keeps its last values.
+        gauges.show(&self.status.borrow());
         self.stopped.cancel();
     }
 

@@ -81,6 +81,9 @@ fn assert_exits(node: &mut Broker, code: i32, words: &str) {
 /// A node saves its observations a moment later than it makes them.
 fn store_and_wait_observed(node: &Broker, messages: Range<u64>) {
     store(node, messages);
+    // Unlike a PUBACK, this CONNACK waits for the local replica. So the status shows a new commit.
+    let packet = durable(Version::V5, "writer");
+    block_on(async { drop(reconnect(node.mqtt(), Version::V5, packet).await) });
     until_blocking(START_LIMIT, "saved observations", || {
         let status = admin::json(node.admin(), "/api/v1/status")?;
         let saved = std::fs::read_to_string(node.data_dir().join("state/observed")).ok()?;

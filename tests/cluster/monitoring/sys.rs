@@ -364,6 +364,30 @@ fn every_metric_is_exported_with_help_text() {
 }
 
 #[test]
+fn the_raft_indexes_include_what_the_node_has_just_applied() {
+    let node = Launch::new("indexed").start();
+    let series = [
+        "flotte_raft_commit_index{group=\"0\"}",
+        "flotte_raft_applied_index{group=\"0\"}",
+    ];
+    let indexes = || admin::metrics(node.admin(), series).unwrap();
+    block_on(async {
+        let mut publisher = client(&node, Version::V5).await;
+        for _ in 0..20 {
+            let [_, before] = indexes();
+            // Each is one entry of the meta group, and is applied before its PUBACK.
+            for id in 1..=3 {
+                let retained = publish("a").qos1(id).retain().payload(fresh("x"));
+                publisher.publish(retained).await;
+            }
+            let [committed, applied] = indexes();
+            assert!(applied >= before + 3.0, "{before}, then {applied}");
+            assert!(committed >= applied, "{committed} is below {applied}");
+        }
+    });
+}
+
+#[test]
 fn counters_match_the_packets_exchanged() {
     let node = Launch::new("counted").start();
     block_on(async {

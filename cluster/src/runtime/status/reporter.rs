@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_raft::Group;
 
 use super::comparisons::outcomes;
 use super::model::{GroupStatus, NodeStatus, State, Status};
@@ -129,24 +130,23 @@ impl Reporter {
     }
 
     fn group_statuses(&self) -> Vec<GroupStatus> {
-        let status = |id, status: flotte_cluster_base::replica::GroupStatus| GroupStatus {
-            id,
-            role: status.role,
-            term: status.term,
-            leader: status.leader,
-            committed: status.committed,
-            applied: status.applied,
-            voters: status.voters.to_vec(),
-            joint: status.joint,
+        let status = |group: &Group| {
+            let status = group.status();
+            // That status is some milliseconds old. A report must include each entry whose effect a client has seen here.
+            let applied = status.applied.max(group.applied());
+            GroupStatus {
+                id: group.id(),
+                role: status.role,
+                term: status.term,
+                leader: status.leader,
+                committed: status.committed.max(applied),
+                applied,
+                voters: status.voters.to_vec(),
+                joint: status.joint,
+            }
         };
-        let mut all = vec![status(GroupId::META, self.node.meta_group.status())];
-        all.extend(
-            self.node
-                .groups
-                .read()
-                .iter()
-                .map(|(id, replica)| status(*id, replica.group.status())),
-        );
+        let mut all = vec![status(&self.node.meta_group)];
+        all.extend(self.node.session_groups().iter().map(status));
         all
     }
 
