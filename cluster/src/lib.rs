@@ -36,9 +36,10 @@ pub mod wire {
         AclDecision, AclTest, Addressee, AdminQuery, AdvanceLane, BranchesAsked, ChangeWill,
         ClientSession, ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue,
         EnqueueReply, Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor,
-        NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PresenceEvent,
-        Publication, QueueLimits, QueueRule, Replay, ReplayStep, Replayed, Retain, RetainedMessage,
-        SettledRun, SharePick, ShareStrategy, SinkCopies, SnOpen, SnTopicId, Stamp, StorageLimit,
-        StoreTopicId, Subscription, SummaryPage, TopicSummary, TraceContext,
+        NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PacketLimit,
+        PresenceEvent, Publication, QueueLimits, QueueRule, ReadRights, Replay, ReplayStep,
+        Replayed, Retain, RetainedMessage, SettledRun, SharePick, ShareStrategy, SinkCopies,
+        SnOpen, SnTopicId, Stamp, StorageLimit, StoreTopicId, Subscription, SummaryPage,
+        TopicSummary, TraceContext,
     };
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::{QueueWatcher, QueuedCopy, ShareQueue};
+use flotte_cluster_state::group::{QueueWatcher, QueuedCopy};
 use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::clients::acks::{Confirm, QueueKey};
 use flotte_cluster_steps::clients::intake::Report;
@@ -18,9 +18,10 @@ use flotte_cluster_steps::clients::member::{
 };
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare, ShareLane};
+use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare, ReadRights, ShareLane};
 use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::Cluster;
@@ -33,6 +34,22 @@ const LANES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Makes the names of the former members of one connection differ.
 static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
+
+/// What a member may read, as its join tells it.
+#[derive(Debug, Default)]
+pub struct JoinRights {
+    /// `rights` and `read_rights` of [`JoinShare`].
+    pub hash: u64,
+    pub encoded: Bytes,
+    /// How often the rights of this connection have changed.
+    pub version: u32,
+}
+
+impl JoinRights {
+    pub fn encode(rights: &ReadRights) -> Bytes {
+        rights.encode_to_vec().into()
+    }
+}
 
 /// One connection's membership in a shared subscription. The connection leaves when this is dropped.
 pub struct ShareMembership {
@@ -116,11 +133,14 @@ impl ShareMembership {
     pub fn join(
         &self,
         terms: ShareTerms,
-        rights_version: u32,
+        rights: JoinRights,
     ) -> BoxFuture<'static, Result<Option<u64>, Refused>> {
         let level = self.node.meta.read().feature_level();
         self.window.store(terms.window, Ordering::Relaxed);
-        let join = terms.join(self.key.clone(), level);
+        let (mut join, rights_version) = (terms.join(self.key.clone(), level), rights.version);
+        if join.credit.is_some() {
+            (join.rights, join.read_rights) = (rights.hash, rights.encoded);
+        }
         let (lanes, (done, reply)) = (Arc::downgrade(&self.lanes), oneshot::channel());
         let mut leaves = self.lanes.leaves.lock();
         *leaves = true;
@@ -230,8 +250,8 @@ impl ShareMembership {
         if report.gives_back {
             lane.begin_give_back();
         }
-        let is_urgent = report.is_awaited
-            || !report.is_lazy && is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
+        let is_urgent =
+            report.is_awaited || is_urgent(Fate::Handed, self.window.load(Ordering::Relaxed));
         self.is_hurried.fetch_or(is_urgent, Ordering::AcqRel);
         let report = report.to_wire(rand::random());
         self.incarnation.acks.add(group, |acks| {
@@ -466,48 +486,5 @@ impl Cluster {
     /// The route to the queue of a shared subscription, if it has one.
     pub fn queue_route(&self, filter: &SubscriptionFilter) -> Option<QueueRoute> {
         queue_route_of(&self.node, filter)
-    }
-
-    /// The last meta index that this node has applied.
-    pub fn meta_index(&self) -> u64 {
-        self.node.meta.read().index()
-    }
-
-    /// Lists the shared queues in the local replicas, each with its group and the age of its oldest message in ms.
-    pub fn share_queues(&self) -> Vec<(GroupId, ShareQueue, u64)> {
-        let mut all = Vec::new();
-        for machine in self.node.machines() {
-            let now = machine.time().now_ms();
-            let state = machine.read();
-            all.extend(state.sessions().shares().queues().map(|queue| {
-                let age = queue.oldest_ms.map_or(0, |since| now.saturating_sub(since));
-                (machine.group(), queue, age)
-            }));
-        }
-        all
-    }
-
-    /// Tells whether a shared queue may hold messages. One with a lane that has no local replica may.
-    pub fn may_have_jobs(&self) -> bool {
-        let mut groups = Vec::new();
-        self.node
-            .meta
-            .read()
-            .routes()
-            .for_each_durable_share(|_, _, lanes| {
-                groups.extend(lanes.others().chain([lanes.home]))
-            });
-        groups
-            .into_iter()
-            .any(|group| self.node.machine_of(group).is_none())
-            || self
-                .share_queues()
-                .iter()
-                .any(|(_, queue, _)| queue.messages > 0)
-    }
-
-    /// Waits for shared subscriptions whose replicated queue was created or ended. Supports only one caller.
-    pub async fn changed_shares(&self) -> Vec<SubscriptionFilter> {
-        self.node.meta.changed_shares().await
     }
 }

@@ -6,6 +6,7 @@ pub mod check;
 mod packed;
 #[cfg(test)]
 mod tests;
+pub mod topic_rules;
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -594,9 +594,17 @@ pub struct ChunkRecord {
     /// The members that have refused messages of a parked chunk.
     #[prost(message, repeated, tag = "6")]
     pub refusers: ::prost::alloc::vec::Vec<ChunkRefuser>,
-    /// The member that all its messages waited for when it was made, if any. It has refused none of them.
-    #[prost(bytes = "bytes", tag = "7")]
-    pub owner: ::prost::bytes::Bytes,
+    /// The members that its messages waited for when it was made.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub owners: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// A hash of the connected members at that time, or 0. While it stays the same, so do the owners.
+    #[prost(fixed64, tag = "8")]
+    pub lineup: u64,
+    /// The hashes of rights that admit all its messages, and of those that exclude all. Both are sorted.
+    #[prost(fixed64, repeated, tag = "9")]
+    pub admitting: ::prost::alloc::vec::Vec<u64>,
+    #[prost(fixed64, repeated, tag = "10")]
+    pub excluding: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkRefuser {
@@ -607,7 +615,7 @@ pub struct ChunkRefuser {
 }
 /// Nested message and enum types in `ChunkRefuser`.
 pub mod chunk_refuser {
-    /// NONE: its refusals no longer count. PREFERRED: all messages for which the hash prefers it to the owner.
+    /// NONE: its refusals no longer count.
     #[derive(
         Clone,
         Copy,
@@ -623,7 +631,6 @@ pub mod chunk_refuser {
     pub enum Extent {
         None = 0,
         Some = 1,
-        Preferred = 2,
         All = 3,
     }
     impl Extent {
@@ -635,7 +642,6 @@ pub mod chunk_refuser {
             match self {
                 Self::None => "NONE",
                 Self::Some => "SOME",
-                Self::Preferred => "PREFERRED",
                 Self::All => "ALL",
             }
         }
@@ -644,7 +650,6 @@ pub mod chunk_refuser {
             match value {
                 "NONE" => Some(Self::None),
                 "SOME" => Some(Self::Some),
-                "PREFERRED" => Some(Self::Preferred),
                 "ALL" => Some(Self::All),
                 _ => None,
             }
@@ -3110,9 +3115,6 @@ pub struct IntakeReport {
     /// The messages from `taken_end` on go back first. The value is random, and selects the member whose turn is next.
     #[prost(uint32, optional, tag = "3")]
     pub gives_back: ::core::option::Option<u32>,
-    /// The member may read all unsettled messages below this delivery number.
-    #[prost(uint64, tag = "4")]
-    pub checked_end: u64,
 }
 /// The client has acknowledged retained messages for a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3270,9 +3272,51 @@ pub struct JoinShare {
     /// With 0, they last until its next join.
     #[prost(fixed64, tag = "15")]
     pub rights: u64,
-    /// Since level 10: the member's node checks messages of at least this size as soon as they are assigned, and reports `checked_end`.
-    #[prost(uint32, optional, tag = "16")]
-    pub checked_bytes_min: ::core::option::Option<u32>,
+    /// Since level 10: the encoded ReadRights that `rights` stands for, or empty. With them, the queue prefers members that may read a message.
+    #[prost(bytes = "bytes", tag = "17")]
+    pub read_rights: ::prost::bytes::Bytes,
+}
+/// What a member of a shared subscription may read.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadRights {
+    /// The QoS of the subscription.
+    #[prost(uint32, tag = "1")]
+    pub qos: u32,
+    /// Not set if the member may read all topics.
+    #[prost(message, optional, tag = "2")]
+    pub topics: ::core::option::Option<TopicRules>,
+    #[prost(message, optional, tag = "3")]
+    pub packet_limit: ::core::option::Option<PacketLimit>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicRules {
+    /// For each QoS, the first rule that matches decides.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<TopicRule>,
+    /// A Sparkplug certificate counts as the topic on which it was published.
+    #[prost(bool, tag = "2")]
+    pub maps_certificates: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicRule {
+    /// Without placeholders. Empty = all topics, also those with `$`.
+    #[prost(string, tag = "1")]
+    pub filter: ::prost::alloc::string::String,
+    /// Bit N is set if the rule holds for QoS N.
+    #[prost(uint32, tag = "2")]
+    pub qos_bits: u32,
+    #[prost(bool, tag = "3")]
+    pub allows: bool,
+}
+/// A client's Maximum Packet Size, and what changes the size of its packets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PacketLimit {
+    #[prost(uint32, tag = "1")]
+    pub bytes: u32,
+    #[prost(uint32, tag = "2")]
+    pub subscription_id: u32,
+    #[prost(string, tag = "3")]
+    pub mountpoint: ::prost::alloc::string::String,
 }
 /// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3658,9 +3702,9 @@ pub struct QueueRecord {
     /// Since level 10: the messages that began to wait since the last search for messages to park.
     #[prost(uint64, tag = "95")]
     pub new_waiting: u64,
-    /// Since level 10: a later message could pass an unchecked one.
-    #[prost(bool, tag = "96")]
-    pub awaits_checks: bool,
+    /// Since level 10.
+    #[prost(message, repeated, tag = "98")]
+    pub rights: ::prost::alloc::vec::Vec<RightsRecord>,
     /// As in SessionRecord.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
@@ -3721,21 +3765,17 @@ pub struct MemberRecord {
     /// Since level 10: how many parked chunks the member may pass, from the first one on.
     #[prost(uint32, tag = "12")]
     pub passed_chunks: u32,
-    /// Since level 10: as in IntakeReport.
-    #[prost(uint64, tag = "13")]
-    pub checked_end: u64,
     /// Since level 10: the messages below this delivery number were assigned under other rights.
     #[prost(uint64, tag = "14")]
     pub old_rights_end: u64,
-    /// Since level 10: the member waits for the checks of another one.
-    #[prost(bool, tag = "15")]
-    pub held: bool,
-    /// Since level 10: the state time since which others wait for the member's next check, or 0.
-    #[prost(uint64, tag = "16")]
-    pub holds_since_ms: u64,
-    /// Since level 10: the lane has ended the member's connection at this node.
-    #[prost(message, optional, tag = "17")]
-    pub fenced_at: ::core::option::Option<Owner>,
+}
+/// As in JoinShare.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RightsRecord {
+    #[prost(fixed64, tag = "1")]
+    pub hash: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub read_rights: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeftOpenRecord {

@@ -246,6 +246,28 @@ const STICKY: &str = "[shared]\nstrategy = \"sticky\"\n";
 const HIDDEN: &str = "[[rule]]\neffect = \"deny\"\ntopics = [\"open/x\"]\n";
 
 #[test]
+fn jobs_do_not_wait_for_a_busy_member_that_may_not_read_them() {
+    let files = Files::new("flotte", &format!("{ROOT}{HIDDEN}{RULES}"), STICKY);
+    let node = files.start();
+    block_on(async {
+        let narrow = props()
+            .u16(prop::RECEIVE_MAXIMUM, 1)
+            .u32(prop::SESSION_EXPIRY, 60);
+        let mut ann =
+            Client::connect(node.mqtt(), Version::V5, user("ann", "a").props(narrow)).await;
+        let mut other = Client::connect(node.mqtt(), Version::V5, connect("root-1")).await;
+        for member in [&mut ann, &mut other] {
+            member.subscribe("$share/g/open/#", 1).await;
+        }
+        let mut root = Client::connect(node.mqtt(), Version::V5, connect("root-2")).await;
+        publish_numbers(&mut root, "open/y", 0..5).await;
+        publish_numbers(&mut root, "open/x", 5..10).await;
+        assert_eq!(numbers(&take(&mut other, 5).await), Vec::from_iter(5..10));
+        assert_eq!(numbers(&take(&mut ann, 5).await), Vec::from_iter(0..5));
+    });
+}
+
+#[test]
 fn jobs_keep_their_order_when_a_busy_member_loses_a_topic() {
     let files = Files::new("flotte", &format!("{ROOT}{RULES}"), STICKY);
     let node = files.start();

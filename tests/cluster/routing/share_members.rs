@@ -218,7 +218,7 @@ fn a_member_that_cannot_read_a_topic_does_not_change_its_order() {
 
 /// The node stays Up, because its lease is longer than the pause.
 #[test]
-fn a_member_whose_node_checks_nothing_loses_its_jobs_and_its_connection() {
+fn a_silent_node_holds_no_job_that_its_member_cannot_read() {
     block_on(async {
         let cluster = Cluster::start_with(|launch| {
             launch
@@ -239,6 +239,37 @@ fn a_member_whose_node_checks_nothing_loses_its_jobs_and_its_connection() {
         reader.patience = 3 * RECOVERY;
         assert_eq!(numbers(&take(&mut reader, 40).await), Vec::from_iter(0..40));
         cluster.nodes[2].resume();
-        silent.expect_refused(&[0x9c]).await;
+        silent.fence().await;
+    });
+}
+
+/// The first member has no capacity, so its node never sees these jobs.
+#[test]
+fn a_queue_knows_to_the_byte_which_jobs_are_too_large_for_a_busy_member() {
+    block_on(async {
+        let node = Launch::new("sizes")
+            .env("FLOTTE_SHARED__STRATEGY", "sticky")
+            .start();
+        let mut small = limited(node.mqtt(), 1, 200, 60).await;
+        let mut other = come(node.mqtt(), "other").await;
+        for member in [&mut small, &mut other] {
+            member.subscribe("$share/g/t", 1).await;
+        }
+        let mut publisher = reconnect(node.mqtt(), Version::V5, connect("p")).await;
+        // The rest of the packet has 14 bytes.
+        let [fitting, large] = [186, 187].map(|bytes| "x".repeat(bytes));
+        for payload in [&fitting, &fitting, &large] {
+            publisher
+                .publish(
+                    publish("t")
+                        .qos1(1)
+                        .props(props().u32(prop::MESSAGE_EXPIRY, 600))
+                        .payload(payload),
+                )
+                .await;
+        }
+        other.take(&large).await;
+        small.take(&fitting).await;
+        small.take(&fitting).await;
     });
 }

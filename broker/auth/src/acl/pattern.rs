@@ -12,7 +12,7 @@ use flotte_mqtt::topic::{TopicError, TopicFilter, TopicName};
 use super::who::{Names, Traits};
 
 /// A filter as written in the ACL file.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern {
     levels: Box<[Level]>,
     /// Whether any level contains a placeholder.
@@ -37,7 +37,7 @@ pub enum Relation {
     Apart,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Level {
     /// `+`
     One,
@@ -48,7 +48,7 @@ enum Level {
     Template(Box<[Piece]>),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Piece {
     Text(Box<str>),
     User,
@@ -113,6 +113,24 @@ impl Pattern {
             }
         }
         Some(Filled { levels, subject })
+    }
+
+    /// Like [`Pattern::filled`], as a plain filter.
+    pub(super) fn filter_for(&self, subject: &Names, effect: Effect) -> Option<TopicFilter> {
+        self.filled(subject, effect)?;
+        let levels = self.spelled_out(subject);
+        let texts = levels.iter().map(|level| match level {
+            Level::One => Some("+"),
+            Level::Rest => Some("#"),
+            Level::Text(text) => Some(&**text),
+            Level::Template(_) => None,
+        });
+        texts
+            .collect::<Option<Vec<&str>>>()?
+            .join("/")
+            .as_str()
+            .try_into()
+            .ok()
     }
 
     /// Whether the filter has a placeholder, so that its topics depend on the client.

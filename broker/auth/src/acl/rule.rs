@@ -92,6 +92,10 @@ impl Rule {
             && self.matches(topic, who)
     }
 
+    pub(super) fn is_for_subscriptions(&self) -> bool {
+        matches!(self.action, Action::Subscribe | Action::All) && self.retain.is_none()
+    }
+
     pub(super) fn matches(&self, topic: &TopicName, who: &Names) -> bool {
         self.topics.as_ref().is_none_or(|patterns| {
             let mut filled = patterns.iter().filter_map(|p| p.filled(who, self.effect));
@@ -118,6 +122,11 @@ impl Rule {
 
 impl QosSet {
     pub const ALL: Self = Self(0b111);
+
+    /// Bit N stands for QoS N.
+    pub(super) fn bits(self) -> u8 {
+        self.0
+    }
 
     pub fn holds(self, qos: QoS) -> bool {
         self.0 & 1 << (qos as u8) != 0

@@ -34,9 +34,6 @@ impl Connection {
         if wake.has(Wake::UNACKNOWLEDGED) {
             return Err(self.end_unacknowledged());
         }
-        if wake.has(Wake::FENCED) {
-            return Err(End::Refused(ReasonCode::UseAnotherServer));
-        }
         if wake.has(Wake::PACED) {
             self.begin_pacing();
         }

@@ -39,8 +39,6 @@ impl Wake {
     pub const PACED: Wake = Wake(4096);
     /// A message that the client does not acknowledge blocks its durable queue.
     pub const UNACKNOWLEDGED: Wake = Wake(8192);
-    /// A shared queue has waited too long for this node, and has ended the connection.
-    pub const FENCED: Wake = Wake(16384);
     /// The reasons after which no further publish of the client is accepted.
     pub const REVOKED: Wake =
         Wake(Self::CLOSE.0 | Self::RESET.0 | Self::UNAUTHORIZED.0 | Self::BANNED.0);

@@ -208,6 +208,11 @@ pub fn publish_len(parts: &PublishParts<'_>, version: Version) -> usize {
     frame_len(parts.body_len(version))
 }
 
+/// Like [`publish_len`], with a payload of this size instead of the one in `parts`.
+pub fn publish_len_with(parts: &PublishParts<'_>, payload_bytes: usize, version: Version) -> usize {
+    frame_len(parts.body_len(version) - parts.payload.len() + payload_bytes)
+}
+
 fn frame_len(body_len: usize) -> usize {
     1 + varint_len(body_len) + body_len
 }

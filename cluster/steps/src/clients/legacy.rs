@@ -46,7 +46,4 @@ pub(super) fn fit_join(join: &mut JoinShare, configured: ShareStrategy, level: F
     if level < FeatureLevel::LANES {
         join.lanes = 0;
     }
-    if level < FeatureLevel::TAKEN_JOBS {
-        join.rights = 0;
-    }
 }

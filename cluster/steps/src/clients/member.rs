@@ -41,10 +41,6 @@ pub struct ShareTerms {
     pub lanes: u32,
     /// How many packet ids the member has for this subscription.
     pub ids: u32,
-    /// A hash of all that decides which messages the member may read, or 0 if it may read all.
-    pub rights: u64,
-    /// The node checks each message of at least this size as soon as it is assigned.
-    pub checked_bytes_min: Option<u32>,
 }
 
 impl ShareTerms {
@@ -75,8 +71,7 @@ impl ShareTerms {
             ids: self.ids,
             credit: self.credit,
             turn: 0,
-            rights: self.rights,
-            checked_bytes_min: self.credit.and(self.checked_bytes_min),
+            ..JoinShare::default()
         };
         super::legacy::fit_join(&mut join, self.strategy, level);
         join

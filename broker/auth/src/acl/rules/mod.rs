@@ -2,11 +2,11 @@
 //! default applies. This module is pure: it reads no files and knows no sessions.
 
 mod certificates;
+mod grants;
 mod publishers;
 mod refusal;
 
 use std::borrow::Cow;
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 use flotte_config::acl::Effect;
 use flotte_mqtt::QoS;
@@ -194,25 +194,6 @@ impl Rules {
         }
     }
 
-    /// A hash of all that decides which topics of a subscription a client may receive. `None` if it may receive all.
-    pub fn partial_grant(&self, who: &Subject, filter: &TopicFilter, qos: QoS) -> Option<u64> {
-        (self.granted(who, filter, qos) != Some(Granted::Whole)).then_some(())?;
-        let mut hasher = DefaultHasher::new();
-        (
-            &who.username,
-            who.client.as_str(),
-            self.default_for(who) == Effect::Allow,
-            self.maps_certificates,
-        )
-            .hash(&mut hasher);
-        for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
-            for rule in self.of_subscriptions(who, qos) {
-                (qos as u8, rule.effect == Effect::Allow, &rule.topics).hash(&mut hasher);
-            }
-        }
-        Some(hasher.finish())
-    }
-
     /// Own rules list what a client may do, so the configured default must not add to them.
     fn default_for(&self, who: &Subject) -> Effect {
         if who.denies_by_default() {
@@ -249,11 +230,8 @@ impl Rules {
         who: &'a Subject,
         qos: QoS,
     ) -> impl Iterator<Item = &'a Rule> {
-        self.of(who).filter(move |rule| {
-            matches!(rule.action, Action::Subscribe | Action::All)
-                && rule.retain.is_none()
-                && rule.qos.holds(qos)
-        })
+        self.of(who)
+            .filter(move |rule| rule.is_for_subscriptions() && rule.qos.holds(qos))
     }
 
     /// The rules for a client, in their order.

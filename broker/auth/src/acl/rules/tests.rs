@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use flotte_cluster_users::topic_rules::RuleIndex;
 use proptest::prelude::*;
 
 use super::*;
@@ -78,33 +79,6 @@ fn the_first_matching_rule_or_the_default_decides() {
         assert_eq!(publishes(&rules, &ann, "c"), default == Allow);
         assert_eq!(receives(&rules, &bob, "c"), default == Allow);
     }
-}
-
-#[test]
-fn the_hash_of_a_partial_grant_changes_only_with_what_the_client_may_receive() {
-    let hash = |user, rules| {
-        Rules::new(rules, Allow, Wide::Refused).partial_grant(
-            &subject(Some(user), "c"),
-            &"a/#".try_into().unwrap(),
-            QoS::AtLeastOnce,
-        )
-    };
-    let deny = |topic| rule(Deny, Subscribe, &[topic]);
-    assert_eq!(hash("u", vec![deny("b")]), None);
-    let known = hash("u", vec![deny("a/%u")]);
-    assert_eq!(
-        known,
-        hash(
-            "u",
-            vec![
-                rule(Deny, Publish, &["#"]),
-                of_user("v", deny("#")),
-                deny("a/%u")
-            ]
-        )
-    );
-    assert_ne!(known, hash("v", vec![deny("a/%u")]));
-    assert_ne!(known, hash("u", vec![deny("a/b")]));
 }
 
 #[test]
@@ -321,5 +295,35 @@ fn the_publishers_of_a_topic_are_known_without_a_client() {
         let rules = Rules::new(rules, Effect::Deny, Wide::Refused);
         let found = rules.publishers(&"a/b".try_into().unwrap());
         assert_eq!(found, expected, "{rules:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_partial_grant_decides_like_the_rules(
+        list in prop::collection::vec((any::<bool>(), 1..8u8, prop::option::weighted(0.9, r"((a|\+|%u|spBv1\.0)/){0,2}(a|b|\+|%c|#)")), 0..8),
+        user in prop::option::of(r"a|a/b|\+|\$a"),
+        filter in r"#|a/#|\+/b|\$a/#|\$sparkplug/#",
+        topics in prop::collection::vec(r"(a/|\$a/)?(\$sparkplug/certificates/)?(spBv1\.0/)?([ab]?/)?[ab]", 30),
+        (allows, maps_certificates) in any::<(bool, bool)>(),
+    ) {
+        let levels = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
+        let effect = |allows| if allows { Allow } else { Deny };
+        let list = list.into_iter().map(|(allows, bits, text)| Rule {
+            qos: levels.into_iter().filter(|qos| bits & (1 << *qos as u8) != 0).collect(),
+            topics: text.map(|text| [Pattern::parse(&text).unwrap()].into()),
+            ..rule(effect(allows), Subscribe, &[])
+        });
+        let rules = Rules { maps_certificates, ..Rules::new(list.collect(), effect(allows), Wide::Narrowed) };
+        let (who, filter) = (subject(user.as_deref(), "b"), TopicFilter::try_from(&*filter).unwrap());
+        let grant = rules.partial_grant(&who, &filter, QoS::ExactlyOnce);
+        prop_assume!(grant.is_some());
+        let index = RuleIndex::new(&grant.unwrap());
+        let topics = topics.iter().map(|text| TopicName::try_from(&**text).unwrap());
+        for topic in topics.filter(|topic| filter.matches(topic)) {
+            for max in levels {
+                prop_assert_eq!(index.received_qos(topic.as_str(), max), rules.received_qos(&who, &topic, max), "{:?}", topic);
+            }
+        }
     }
 }

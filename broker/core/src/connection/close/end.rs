@@ -88,9 +88,9 @@ impl End {
             End::Refused(ReasonCode::ImplementationSpecificError) => {
                 Cause::SentAway("the cluster did not accept a publish in time")
             }
-            End::Refused(ReasonCode::UseAnotherServer) => Cause::SentAway(
-                "a subscription did not reach all nodes, or its shared queue, in time",
-            ),
+            End::Refused(ReasonCode::UseAnotherServer) => {
+                Cause::SentAway("a subscription did not reach all nodes in time")
+            }
             End::SentAway(ReasonCode::UseAnotherServer) => {
                 Cause::SentAway("this node has had no lease for too long")
             }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotte_auth::acl::Rules;
-use flotte_cluster::handle::QueuedCopy;
 use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Turns, Way, Window};
+use flotte_cluster::handle::{JoinRights, QueuedCopy};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::Fate;
@@ -20,7 +20,7 @@ use super::consumer::{Assigned, ShareConsumer};
 use super::membership::Member;
 use super::rights::{Reader, Rights};
 use crate::router::Router;
-use crate::session::{Output, Session, Wake, now_ms};
+use crate::session::{Output, Session, now_ms};
 
 /// The pause after a session group has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -58,8 +58,7 @@ pub(crate) struct Jobs {
 #[derive(Debug, Default)]
 pub(super) struct Added {
     pub credit: Option<u32>,
-    pub rights: u64,
-    pub terms: LaneTerms,
+    pub rights: JoinRights,
 }
 
 impl Router {
@@ -84,12 +83,16 @@ impl Router {
             session,
             self.acl().rules().as_deref(),
         );
+        let has_credit = self.has_credit(session, jobs);
         let at = jobs.place_of(address(consumer)).unwrap_or_else(|| {
-            jobs.members
-                .push(Member::new(consumer, terms, credit, rights.clone()));
+            let mut member = Member::new(consumer, terms, credit, rights.clone());
+            if has_credit {
+                member.told_rights = rights.hash;
+            }
+            jobs.members.push(member);
             jobs.members.len() - 1
         });
-        let (has_credit, member) = (self.has_credit(jobs), &mut jobs.members[at]);
+        let member = &mut jobs.members[at];
         let rights_version = member.terms.rights_version;
         member.terms = LaneTerms {
             rights_version,
@@ -99,10 +102,13 @@ impl Router {
         member.set_rights(rights, &mut jobs.intake);
         let added = Added {
             credit: has_credit.then_some(member.credit),
-            rights: member.rights.hash,
-            terms: member.terms,
+            rights: JoinRights {
+                hash: member.rights.hash,
+                encoded: member.rights.encoded.clone(),
+                version: member.terms.rights_version,
+            },
         };
-        if added.terms.rights_version != rights_version {
+        if added.rights.version != rights_version {
             // The untaken jobs go back before the join.
             self.take_jobs(session, &mut output);
         }
@@ -151,7 +157,10 @@ impl Router {
             return;
         };
         let (member, had_unseen) = (&mut jobs.members[at], !jobs.unseen.is_empty());
-        let checked_bytes_min = member.terms.checked_bytes_min;
+        let checked_bytes_min = member
+            .rights
+            .checked_bytes_min
+            .filter(|_| jobs.intake.has_credit);
         let rules = checked_bytes_min.and_then(|_| self.acl().rules());
         let exact = session.stored().map_or(Way::Committed, |_| Way::Moved);
         loop {
@@ -163,11 +172,6 @@ impl Router {
             };
             let now_ms = now_ms();
             for copy in page {
-                if copy.is_fence() {
-                    jobs.is_closed = true;
-                    output.signal().inspect(|signal| signal.raise(Wake::FENCED));
-                    continue;
-                }
                 let (number, way) = (copy.sequence, Way::of(&copy, exact));
                 let copy = Assigned::new(&member.consumer, lane, copy);
                 let checks = checked_bytes_min.is_some_and(|min| copy.bytes >= min as usize);
@@ -182,13 +186,9 @@ impl Router {
                 if checks {
                     let refusal = copy.refusal(session, rules.as_deref(), output);
                     member.review_rights(session, rules.as_deref(), intake);
-                    let counts = intake.knows_rights(key);
-                    if let Some(fate) = refusal.filter(|_| counts) {
+                    if let Some(fate) = refusal.filter(|_| intake.knows_rights(key)) {
                         copy.settle(fate);
                         continue;
-                    }
-                    if counts || way == Way::Repeated {
-                        intake.handle_checked(key, number);
                     }
                 }
                 intake.handle_job(key, Job { number, way, copy }, now_ms);
@@ -276,7 +276,8 @@ impl Router {
 
     fn report(&self, session: &Arc<Session>, jobs: &mut Jobs) {
         let now = now_ms();
-        if !self.has_credit(jobs) && self.cluster().feature_level() >= FeatureLevel::FLOWING_QUEUES
+        if !self.has_credit(session, jobs)
+            && self.cluster().feature_level() >= FeatureLevel::FLOWING_QUEUES
         {
             while let Some(job) = jobs.intake.poll_deferred(now) {
                 job.copy.settle(Fate::Deferred);
@@ -311,12 +312,17 @@ impl Router {
         self.keep_ticking(session, jobs);
     }
 
-    /// The feature level may rise while a client is connected. The first report then gives a lane its credit.
-    fn has_credit(&self, jobs: &mut Jobs) -> bool {
-        let intake = &mut jobs.intake;
-        intake.has_credit =
-            intake.has_credit || self.cluster().feature_level() >= FeatureLevel::TAKEN_JOBS;
-        intake.has_credit
+    /// The feature level may rise while a client is connected. The first report then gives a lane its credit, and a new join
+    /// tells it the member's rights.
+    fn has_credit(&self, session: &Arc<Session>, jobs: &mut Jobs) -> bool {
+        if !jobs.intake.has_credit && self.cluster().feature_level() >= FeatureLevel::TAKEN_JOBS {
+            jobs.intake.has_credit = true;
+            if jobs.members.iter().any(|one| one.rights.hash != 0) {
+                let session = Arc::clone(session);
+                self.spawn(|router| async move { router.join_shares(&session, &session.shares()) });
+            }
+        }
+        jobs.intake.has_credit
     }
 }
 

@@ -22,6 +22,8 @@ pub(super) struct Member {
     /// The number of lanes and the terms that the intake knows.
     known: (u32, LaneTerms),
     pub rights: Rights,
+    /// The hash of the rights in the last or the next join. Below feature level 10, it is 0.
+    pub told_rights: u64,
 }
 
 impl Member {
@@ -37,6 +39,7 @@ impl Member {
             leaving: None,
             credit,
             known: Default::default(),
+            told_rights: 0,
             rights,
         }
     }
@@ -70,19 +73,17 @@ impl Member {
         if self.rights.may_have_changed(rules) {
             let filter = &self.consumer.member.filter().filter;
             self.set_rights(
-                Rights::of(self.rights.reader, filter, session, rules),
+                Rights::of(self.rights.reader.clone(), filter, session, rules),
                 intake,
             );
         }
     }
 
     pub fn set_rights(&mut self, rights: Rights, intake: &mut Intake<LaneKey, Assigned>) {
-        let checked_bytes_min = rights
-            .refused_bytes_min
-            .filter(|_| self.terms.is_bound && intake.has_credit);
-        let is_new = intake.has_credit && rights.hash != self.rights.hash;
-        (self.rights, self.terms.checked_bytes_min) = (rights, checked_bytes_min);
+        let is_new = intake.has_credit && rights.hash != self.told_rights;
+        self.rights = rights;
         if is_new {
+            self.told_rights = self.rights.hash;
             self.terms.rights_version += 1;
             self.update(intake);
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotte_cluster::handle::intake::LaneTerms;
 use flotte_cluster::handle::{QueueOwner, Refused, ShareTerms};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::wire::ShareStrategy;
+use flotte_cluster::wire::{PacketLimit, ShareStrategy};
 use flotte_config::shared::Strategy;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;
@@ -67,15 +67,24 @@ impl Router {
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
-        let reader = Reader {
-            packet_limit: session.output().lock().packet_limit(),
-            qos: options.qos,
-            subscription_id: id,
-        };
         let is_bound = matches!(
             self.strategy,
             Strategy::HashClient | Strategy::HashTopic | Strategy::Sticky
         );
+        let packet_limit = session
+            .output()
+            .lock()
+            .packet_limit()
+            .map(|(bytes, mountpoint)| PacketLimit {
+                bytes,
+                subscription_id: id,
+                mountpoint: mountpoint.into(),
+            });
+        let reader = Reader {
+            packet_limit,
+            qos: options.qos,
+            is_bound,
+        };
         let terms = LaneTerms {
             window,
             is_bound,
@@ -97,10 +106,8 @@ impl Router {
             lanes,
             // A live session numbers its messages by itself.
             ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
-            rights: added.rights,
-            checked_bytes_min: added.terms.checked_bytes_min,
         };
-        Some(consumer.member.join(terms, added.terms.rights_version))
+        Some(consumer.member.join(terms, added.rights))
     }
 
     fn known_consumer(

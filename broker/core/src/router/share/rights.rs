@@ -3,18 +3,26 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotte_auth::acl::{Rules, Subject};
+use flotte_cluster::handle::JoinRights;
+use flotte_cluster::wire::{PacketLimit, ReadRights};
+
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::TopicFilter;
 
 use crate::session::Session;
 
+/// Larger rights are not sent to the queue. It then learns them from refusals.
+const ENCODED_BYTES_MAX: usize = 1 << 20;
+
 /// What decides besides the rules and the user.
-#[derive(Debug, Clone, Copy, Hash)]
+#[derive(Debug, Clone)]
 pub(super) struct Reader {
-    pub packet_limit: Option<u32>,
+    pub packet_limit: Option<PacketLimit>,
     pub qos: QoS,
-    pub subscription_id: u32,
+    /// The strategy binds each job to a member.
+    pub is_bound: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -22,8 +30,10 @@ pub(super) struct Rights {
     pub reader: Reader,
     /// 0 if the member may read all jobs. Another build may compute another hash. The member then checks its refused jobs once more.
     pub hash: u64,
-    /// It may read all smaller jobs.
-    pub refused_bytes_min: Option<u32>,
+    /// The [`ReadRights`] for the join, or empty.
+    pub encoded: Bytes,
+    /// The node checks the jobs of at least this size when it reads them, because the lane may recall those that the rights exclude.
+    pub checked_bytes_min: Option<u32>,
     generation: Option<u32>,
     subject: Option<Arc<Subject>>,
 }
@@ -40,13 +50,25 @@ impl Rights {
             .zip(subject.as_deref())
             .and_then(|(rules, who)| rules.partial_grant(who, filter, reader.qos));
         // A queue counts more bytes for a job than its packet has.
-        let refused_bytes_min = grant.map_or(reader.packet_limit, |_| Some(0));
+        let refused_bytes_min = grant
+            .as_ref()
+            .map_or(reader.packet_limit.as_ref().map(|one| one.bytes), |_| {
+                Some(0)
+            });
+        let checked_bytes_min = refused_bytes_min.filter(|_| reader.is_bound);
+        let encoded = JoinRights::encode(&ReadRights {
+            qos: reader.qos as u32,
+            topics: grant,
+            packet_limit: reader.packet_limit.clone(),
+        });
         let mut hasher = DefaultHasher::new();
-        (reader, grant).hash(&mut hasher);
+        (&encoded, reader.is_bound).hash(&mut hasher);
+        let is_sent = checked_bytes_min.is_some() && encoded.len() <= ENCODED_BYTES_MAX;
         Self {
             reader,
             hash: refused_bytes_min.map_or(0, |_| hasher.finish()),
-            refused_bytes_min,
+            encoded: if is_sent { encoded } else { Bytes::new() },
+            checked_bytes_min,
             generation: rules.map(Rules::generation),
             subject,
         }

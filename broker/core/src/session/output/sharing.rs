@@ -96,8 +96,8 @@ impl Output {
         self.outbound.is_too_large(copy, now_ms)
     }
 
-    /// The size of the largest packet that the client accepts, if it has set one.
-    pub fn packet_limit(&self) -> Option<u32> {
+    /// The size of the largest packet that the client accepts, if it has set one, and the mountpoint that its topics lack.
+    pub fn packet_limit(&self) -> Option<(u32, &str)> {
         self.outbound.packet_limit()
     }
 }

@@ -132,8 +132,15 @@ impl Link {
         self.packet_bytes_max < PACKET_BYTES_MAX
     }
 
-    pub(super) fn packet_limit(&self) -> Option<u32> {
-        self.limits_packets().then_some(self.packet_bytes_max)
+    pub(super) fn packet_limit(&self) -> Option<(u32, &str)> {
+        let mountpoint = self
+            .topics
+            .as_ref()
+            .and_then(|topics| topics.mountpoint.as_ref());
+        self.limits_packets().then_some((
+            self.packet_bytes_max,
+            mountpoint.map_or("", Mountpoint::as_str),
+        ))
     }
 
     /// Whether a PUBLISH may be written.

@@ -56,8 +56,8 @@ impl Outbound {
         link.is_some_and(|link| link.is_too_large(copy, now_ms))
     }
 
-    /// The size of the largest packet that the client accepts, if it has set one.
-    pub fn packet_limit(&self) -> Option<u32> {
+    /// The size of the largest packet that the client accepts, if it has set one, and the mountpoint that its topics lack.
+    pub fn packet_limit(&self) -> Option<(u32, &str)> {
         self.link.as_ref()?.packet_limit()
     }
 

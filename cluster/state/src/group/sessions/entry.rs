@@ -84,22 +84,3 @@ pub struct QueuedCopy {
     /// The copy may have been sent on a previous connection.
     pub is_repeated: bool,
 }
-
-impl QueuedCopy {
-    /// The last copy that a shared queue shows to a connection that it has ended.
-    pub(super) fn fence(sequence: u64) -> Self {
-        Self {
-            sequence,
-            message: None,
-            qos: 0,
-            retain: false,
-            subscription_ids: SmallVec::new(),
-            is_repeated: true,
-        }
-    }
-
-    /// For a copy of a shared queue, tells whether the queue has ended the connection.
-    pub fn is_fence(&self) -> bool {
-        self.message.is_none() && self.is_repeated
-    }
-}

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
+use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ByteStr, ClientId, QoS};
+use flotte_mqtt::{ByteStr, ClientId, QoS, Version, codec};
 use flotte_proto::{BackupMessage, Publication, TraceContext};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -189,6 +190,34 @@ impl Stored {
 
     pub fn payload_bytes(&self) -> usize {
         self.held_bytes() as usize - COPY_BYTES - self.trace_at()
+    }
+
+    /// The size of its PUBLISH in MQTT 5.0, or `None` if it cannot be decoded. It reads no file.
+    pub(super) fn packet_bytes(
+        &self,
+        topic: &str,
+        qos: QoS,
+        subscription_id: u32,
+    ) -> Option<usize> {
+        let mut properties = self.data.slice(self.topic_bytes as usize..self.trace_at());
+        let id = (subscription_id != 0).then_some(subscription_id);
+        let parts = PublishParts {
+            dup: false,
+            qos,
+            retain: false,
+            topic,
+            packet_id: None,
+            properties: &Properties::decode(&mut properties, Context::Publish).ok()?,
+            subscription_ids: id.as_slice(),
+            topic_alias: None,
+            message_expiry_s: (self.expires_at_ms != 0).then_some(1),
+            payload: &[],
+        };
+        Some(codec::publish_len_with(
+            &parts,
+            self.payload_bytes(),
+            Version::V5,
+        ))
     }
 
     /// Like `publication`, with only a range within the payload.

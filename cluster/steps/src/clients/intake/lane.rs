@@ -42,8 +42,6 @@ pub struct LaneTerms {
     pub is_home: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,
-    /// The member may refuse jobs of at least this size, and their order matters. The node checks them before it takes them.
-    pub checked_bytes_min: Option<u32>,
     /// The subscription has QoS 2, so no other member gets a job once it is taken.
     pub is_exact: bool,
     /// The member is about to unsubscribe, and takes nothing more.
@@ -66,10 +64,6 @@ pub struct Report {
     pub gives_back: bool,
     /// Propose it at once, and call `handle_committed`.
     pub is_awaited: bool,
-    /// The node has checked the jobs below this number.
-    pub checked_end: u64,
-    /// Only `checked_end` has changed, so the report can wait for other news.
-    pub is_lazy: bool,
 }
 
 #[derive(Debug)]
@@ -88,11 +82,9 @@ pub(super) struct Lane<K, C> {
     /// The next report.
     report: Report,
     must_report: bool,
-    has_checked: bool,
     is_giving_back: bool,
     /// The untaken jobs were assigned under other rights, and must go back.
-    is_outdated: bool,
-    gave_back_ms: u64,
+    pub is_outdated: bool,
     waiting: VecDeque<Waiting<C>>,
     committing: VecDeque<Job<C>>,
     /// The jobs in `committing` below this number may be sent.
@@ -114,10 +106,8 @@ impl<K, C> Lane<K, C> {
                 ..Report::default()
             },
             must_report: false,
-            has_checked: false,
             is_giving_back: false,
             is_outdated: terms.rights_version > 0,
-            gave_back_ms: 0,
             waiting: VecDeque::new(),
             committing: VecDeque::new(),
             confirmed_end: 0,
@@ -137,19 +127,6 @@ impl<K, C> Lane<K, C> {
 
     pub fn knows_rights(&self) -> bool {
         !self.is_outdated && !self.terms.is_rejoining
-    }
-
-    /// Other members may wait for checks that this node cannot make: a pause or a pending move hides the later jobs.
-    pub fn may_hide_unchecked(&self) -> bool {
-        self.terms.checked_bytes_min.is_some()
-            && self.credit() > 0
-            && (self.terms.is_paused || self.moving > 0)
-    }
-
-    /// Tells whether the untaken jobs must go back, even if the client has capacity.
-    pub fn must_give_back(&self, now_ms: u64) -> bool {
-        let is_blocked = self.may_hide_unchecked() && (self.terms.is_paused || self.hangs(now_ms));
-        self.is_outdated || is_blocked && now_ms >= self.gave_back_ms + HANG_MS
     }
 
     pub fn credit(&self) -> u32 {
@@ -196,10 +173,6 @@ impl<K, C> Lane<K, C> {
             arrival,
             came_ms,
         });
-    }
-
-    pub fn handle_checked(&mut self, number: u64) {
-        (self.report.checked_end, self.has_checked) = (number + 1, true);
     }
 
     /// The arrival of the job that can be taken now.
@@ -265,8 +238,10 @@ impl<K, C> Lane<K, C> {
     }
 
     pub fn would_rise_to(&self, credit: usize) -> bool {
+        // With credit during a give-back, the join with new rights could come before the next give-back.
         self.knows_rights()
             && !self.terms.is_paused
+            && !(self.terms.is_bound && self.is_giving_back)
             && (self.credit() as usize) < credit.min(self.terms.window as usize)
     }
 
@@ -277,10 +252,10 @@ impl<K, C> Lane<K, C> {
         }
     }
 
-    pub fn give_back(&mut self, now_ms: u64) {
+    pub fn give_back(&mut self) {
         if !std::mem::replace(&mut self.is_giving_back, true) {
             self.waiting.clear();
-            (self.is_outdated, self.gave_back_ms) = (false, now_ms);
+            self.is_outdated = false;
             self.report = Report {
                 credit: 0,
                 gives_back: true,
@@ -292,13 +267,9 @@ impl<K, C> Lane<K, C> {
     }
 
     pub fn poll_report(&mut self) -> Option<Report> {
-        let report = Report {
-            is_lazy: !self.must_report,
-            ..self.report
-        };
+        let report = self.report;
         (self.report.gives_back, self.report.is_awaited) = (false, false);
-        (std::mem::take(&mut self.must_report) | std::mem::take(&mut self.has_checked))
-            .then_some(report)
+        std::mem::take(&mut self.must_report).then_some(report)
     }
 }
 
@@ -330,7 +301,6 @@ impl Report {
             taken_end: self.taken_end,
             credit: self.credit,
             gives_back: self.gives_back.then_some(random),
-            checked_end: self.checked_end,
         }
     }
 }

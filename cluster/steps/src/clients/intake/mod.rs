@@ -102,13 +102,6 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         }
     }
 
-    /// The member may read the job with this number.
-    pub fn handle_checked(&mut self, key: K, number: u64) {
-        if let Some(lane) = self.lane(key) {
-            lane.handle_checked(number);
-        }
-    }
-
     /// A job from [`Intake::poll_job`] moves into the session. It reserves its place until [`Intake::handle_arrived`].
     pub fn handle_accepted(&mut self, key: K, is_ordered: bool, now_ms: u64) {
         if let Some(lane) = self.lane(key) {
@@ -137,7 +130,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             .any(|lane| is_meant(lane.key) && lane.reserved(now_ms) > 0)
     }
 
-    /// Tells whether checks and refusals count in this lane. If not, its new jobs go back.
+    /// Tells whether refusals count in this lane. If not, its new jobs go back.
     pub fn knows_rights(&self, key: K) -> bool {
         self.lanes
             .iter()
@@ -150,7 +143,6 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             lane.waiting() > 0
                 || lane.terms.is_paused
                 || lane.terms.is_leaving
-                || lane.may_hide_unchecked()
                 || lacks_credit(lane)
         })
     }
@@ -212,8 +204,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
                 Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
                 Some(waited_ms) => waited_ms >= TICK_MS || is_stuck,
             };
-            if is_due || lane.must_give_back(now_ms) {
-                lane.give_back(now_ms);
+            if is_due || lane.is_outdated {
+                lane.give_back();
             }
             Some((lane.key, lane.poll_report()?))
         })

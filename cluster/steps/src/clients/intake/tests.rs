@@ -206,11 +206,10 @@ fn without_credit_a_busy_connection_defers_single_jobs() {
     assert!(bench.reports().is_empty() && bench.intake.poll_deferred(bench.now_ms).is_some());
 }
 
-const CHECKING: LaneTerms = LaneTerms {
+const BOUND: LaneTerms = LaneTerms {
     window: 1,
     is_home: true,
     is_bound: true,
-    checked_bytes_min: Some(0),
     is_exact: false,
     is_leaving: false,
     is_alone: false,
@@ -221,11 +220,11 @@ const CHECKING: LaneTerms = LaneTerms {
 
 #[test]
 fn after_new_rights_no_job_is_taken_until_the_lane_knows_them() {
-    let mut bench = Bench::new(1, CHECKING);
+    let mut bench = Bench::new(1, BOUND);
     let terms = |rights_version, is_rejoining| LaneTerms {
         rights_version,
         is_rejoining,
-        ..CHECKING
+        ..BOUND
     };
     bench.assign(0, Way::Direct, 0..2);
     bench.intake.handle_lane(0, terms(1, true), 0);
@@ -251,23 +250,4 @@ fn after_new_rights_no_job_is_taken_until_the_lane_knows_them() {
     assert_eq!(bench.reports(), [(0, 0, true)]);
     bench.assign(0, Way::Direct, 3..4);
     assert_eq!(bench.sent(), [(0, 3)]);
-}
-
-#[test]
-fn jobs_that_the_node_cannot_check_go_back() {
-    let mut bench = Bench::new(1, CHECKING);
-    bench.assign(1, Way::Moved, 0..1);
-    assert_eq!((bench.sent(), bench.reports()), (vec![(1, 0)], vec![]));
-    assert!(bench.intake.needs_tick());
-    bench.intake.handle_lane(
-        0,
-        LaneTerms {
-            is_paused: true,
-            ..CHECKING
-        },
-        0,
-    );
-    assert_eq!(bench.reports(), [(0, 0, true)]);
-    bench.tick_after(HANG_MS);
-    assert_eq!(bench.reports(), [(1, 0, true)]);
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use flotte_cluster_chunks::ChunkId;
 use flotte_proto::ChunkRecord;
 
-use super::parked::ParkedChunk;
+use super::parked::{ParkedChunk, Readers};
 use super::{Chunk, Queue, QueueEntry, Size, bytes_of};
 use crate::cow_deque::CowDeque;
 use crate::group::sessions::Stored;
@@ -103,12 +103,7 @@ impl Queue {
         let parked = ParkedChunk {
             chunk: Arc::new(chunk),
             mark: record.mark,
-            refusers: record
-                .refusers
-                .iter()
-                .map(|one| (one.client[..].into(), one.extent()))
-                .collect(),
-            owner: (!record.owner.is_empty()).then(|| record.owner[..].into()),
+            readers: Arc::new(Readers::of(record)),
         };
         self.insert_parked(self.parked().len(), parked, counts);
     }

@@ -19,7 +19,7 @@ pub(super) use cold::Segment;
 use flotte_proto::{Fate, Measure, QueueLimits};
 pub(super) use paging::{Demand, HOLDERS_MAX, Step, fits_chunk};
 use parked::Parked;
-pub(super) use parked::{ParkedChunk, Parking};
+pub(super) use parked::{ParkedChunk, Parking, Readers};
 pub(super) use size::Size;
 use smallvec::SmallVec;
 

@@ -32,10 +32,18 @@ pub(super) struct Parked {
 pub struct ParkedChunk {
     pub chunk: Arc<Chunk>,
     pub mark: u64,
-    /// The members that have refused some of its messages. The file names them by their places here.
-    pub refusers: Arc<[(Client, Extent)]>,
-    /// The member that all its messages waited for when it was made.
-    pub owner: Option<Client>,
+    pub readers: Arc<Readers>,
+}
+
+/// Who may get the messages of a parked chunk. [`ChunkRecord`] describes the fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Readers {
+    /// The file names them by their places here.
+    pub refusers: Vec<(Client, Extent)>,
+    pub owners: Vec<Client>,
+    pub lineup: u64,
+    pub admitting: Vec<u64>,
+    pub excluding: Vec<u64>,
 }
 
 /// The content of a new [`ParkedChunk`].
@@ -43,9 +51,24 @@ pub struct ParkedChunk {
 pub struct Parking {
     /// The sequence of each copy, and the places of its refusers. Never empty.
     pub copies: Vec<(u64, Vec<u32>)>,
-    pub refusers: Vec<(Client, Extent)>,
-    pub owner: Option<Client>,
+    pub readers: Readers,
     pub slots: Vec<u64>,
+}
+
+impl Readers {
+    pub(super) fn of(record: &ChunkRecord) -> Self {
+        Self {
+            refusers: record
+                .refusers
+                .iter()
+                .map(|one| (one.client[..].into(), one.extent()))
+                .collect(),
+            owners: record.owners.iter().map(|one| one[..].into()).collect(),
+            lineup: record.lineup,
+            admitting: record.admitting.clone(),
+            excluding: record.excluding.clone(),
+        }
+    }
 }
 
 impl ParkedChunk {
@@ -53,6 +76,7 @@ impl ParkedChunk {
         ChunkRecord {
             mark: self.mark,
             refusers: self
+                .readers
                 .refusers
                 .iter()
                 .map(|(client, extent)| ChunkRefuser {
@@ -60,13 +84,25 @@ impl ParkedChunk {
                     extent: (*extent).into(),
                 })
                 .collect(),
-            owner: Bytes::copy_from_slice(self.owner.as_deref().unwrap_or_default()),
+            owners: self
+                .readers
+                .owners
+                .iter()
+                .map(|one| Bytes::copy_from_slice(one))
+                .collect(),
+            lineup: self.readers.lineup,
+            admitting: self.readers.admitting.clone(),
+            excluding: self.readers.excluding.clone(),
             ..Segment::new(Arc::clone(&self.chunk)).record()
         }
     }
 
     pub fn refused_by(&self, client: &[u8]) -> Extent {
-        let found = self.refusers.iter().find(|(one, _)| **one == *client);
+        let found = self
+            .readers
+            .refusers
+            .iter()
+            .find(|(one, _)| **one == *client);
         found.map_or(Extent::None, |(_, extent)| *extent)
     }
 
@@ -75,7 +111,7 @@ impl ParkedChunk {
         let listed = copy
             .refusers
             .iter()
-            .filter_map(|place| self.refusers.get(*place as usize));
+            .filter_map(|place| self.readers.refusers.get(*place as usize));
         listed
             .filter(|(_, extent)| *extent != Extent::None)
             .map(|(client, _)| Arc::clone(client))
@@ -141,8 +177,7 @@ impl Queue {
                 summary,
             }),
             mark: last + 1,
-            refusers: parking.refusers.into(),
-            owner: parking.owner,
+            readers: Arc::new(parking.readers),
         };
         let place = self.parked_before(last);
         self.insert_parked(place, chunk, counts);
@@ -226,15 +261,17 @@ impl Queue {
         }
     }
 
-    pub fn is_pinned(&self, sequence: u64) -> bool {
-        self.copy(sequence).is_some_and(|copy| copy.is_assigned)
-    }
-
     /// Forgets that a member has refused parked messages.
     pub fn forget_refuser(&mut self, client: &[u8]) {
         for one in self.parked_mut() {
-            if let Some(place) = one.refusers.iter().position(|(one, _)| **one == *client) {
-                Arc::make_mut(&mut one.refusers)[place].1 = Extent::None;
+            if let Some(place) = one
+                .readers
+                .refusers
+                .iter()
+                .position(|(one, _)| **one == *client)
+            {
+                let readers = Arc::make_mut(&mut one.readers);
+                (readers.refusers[place].1, readers.lineup) = (Extent::None, 0);
             }
         }
     }

@@ -46,7 +46,11 @@ impl Share {
 
     fn take_passed(&mut self) -> Option<(u64, usize)> {
         let tracks = self.returned.tracks(
-            |sequence| slot_of(&self.queue, sequence),
+            |sequence, refusers| TrackKey {
+                slot: slot_of(&self.queue, sequence),
+                refusers,
+                excluding: self.rights.excluding(&self.queue, sequence),
+            },
             |key| member_of_track(&self.members, self.strategy, key),
         );
         let open = (0..self.members.len()).filter(|at| self.members[*at].has_capacity());
@@ -54,20 +58,8 @@ impl Share {
             .filter_map(|at| Some((tracks.first_for(at)?, at)))
             .filter(|(sequence, at)| *sequence < self.queue.mark(self.members[*at].passed_chunks))
             .min()?;
-        let sequence = self.pinned_before(at, sequence).unwrap_or(sequence);
         self.returned.remove(sequence);
         Some((sequence, at))
-    }
-
-    /// The members that the waiting messages of this message's slot wait for.
-    pub fn members_of_slot(&mut self, sequence: u64) -> Vec<usize> {
-        let tracks = self.returned.tracks(
-            |sequence| slot_of(&self.queue, sequence),
-            |key| member_of_track(&self.members, self.strategy, key),
-        );
-        tracks
-            .members_of_slot(slot_of(&self.queue, sequence))
-            .collect()
     }
 
     fn take_unsent(&mut self, passes: &mut usize, level: FeatureLevel) -> Option<(u64, usize)> {
@@ -78,8 +70,7 @@ impl Share {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
             let member = member.filter(|at| self.is_open_for(*at, next));
-            if member.is_none() && self.strategy == ShareStrategy::WaitSticky {
-                // All later messages have the same member.
+            if member.is_none() && !self.may_assign_later() {
                 break;
             }
             self.queue.note_sent(next + 1);
@@ -91,6 +82,23 @@ impl Share {
             *passes += 1;
         }
         None
+    }
+
+    /// Tells whether a member with capacity may get a message behind one that waits.
+    fn may_assign_later(&self) -> bool {
+        if self.strategy != ShareStrategy::WaitSticky {
+            return self.has_affinity();
+        }
+        let is_first_choice = |at: usize| {
+            let mut earlier = self.members[..at].iter().filter(|one| one.node.is_some());
+            !earlier.any(|one| {
+                self.rights
+                    .covers(one.terms.rights, self.members[at].terms.rights)
+            })
+        };
+        !self.rights.is_empty()
+            && (0..self.members.len())
+                .any(|at| self.is_open_for(at, self.queue.sent_end()) && is_first_choice(at))
     }
 
     /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
@@ -130,20 +138,26 @@ impl Share {
 
     /// The place of the member that a message waits for.
     pub fn member_of(&self, sequence: u64) -> Option<usize> {
+        self.member_among(sequence, self.rights.excluding(&self.queue, sequence))
+    }
+
+    /// Like [`Share::member_of`], if the rights that exclude the message are known.
+    pub fn member_among(&self, sequence: u64, excluding: Vec<u64>) -> Option<usize> {
         let key = TrackKey {
             slot: slot_of(&self.queue, sequence),
             refusers: self.returned.refusers(sequence),
+            excluding,
         };
         member_of_track(&self.members, self.strategy, &key)
     }
 
     /// Tells whether a round of assignments is due, although no message, acknowledgement or member has come.
     pub fn is_due(&self, now_ms: u64) -> bool {
-        let may_pass = self.strategy == ShareStrategy::WaitByTopic
+        let may_pass = self.may_assign_later()
             && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity)
             && !self.waits_for_parking();
-        may_pass || self.overdue(now_ms).is_some() || self.stalled(now_ms, false).is_some()
+        may_pass || self.stalled(now_ms, false).is_some()
     }
 
     /// Makes a member the last choice of `WaitSticky`.
@@ -153,15 +167,20 @@ impl Share {
     }
 }
 
-/// Chooses among the connected members that have not refused the messages of a track.
+/// Chooses among the connected members that have not refused the messages of a track. Those that may read them come first.
 fn member_of_track(members: &[Member], strategy: ShareStrategy, key: &TrackKey) -> Option<usize> {
     let mut willing = (0..members.len()).filter(|at| {
         let member = &members[*at];
         member.node.is_some() && !key.refusers.contains(&member.client)
     });
+    let may_read = |at: &usize| {
+        key.excluding
+            .binary_search(&members[*at].terms.rights)
+            .is_err()
+    };
     match strategy {
-        ShareStrategy::WaitSticky => willing.next(),
-        _ => willing.max_by_key(|at| members[*at].rank(key.slot)),
+        ShareStrategy::WaitSticky => willing.clone().find(may_read).or_else(|| willing.next()),
+        _ => willing.max_by_key(|at| (may_read(at), members[*at].rank(key.slot))),
     }
 }
 

@@ -75,6 +75,7 @@ impl Shares {
                 share.members.push(member);
             }
         }
+        share.handle_members_changed();
     }
 
     /// Changes the queue of a share that has no connected member. Returns `false` if there is no such share.

@@ -1,7 +1,9 @@
-//! Finds the messages for parked chunks. Those of one chunk wait for the same member, the *owner*, or for no particular one.
+//! Finds the messages for parked chunks. The member that a message waits for is its *owner*. Each owner gets its own chunks,
+//! unless rights give one slot several owners.
 //!
 //! The chunk stands at the place of its last message. With `WaitByTopic`, its earlier messages so fall behind those of other slots, but
 //! never behind one of their own slot. With the other strategies, all messages count as one slot.
+//! Only a message with another owner, other readers and another topic may pass within a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,10 +12,10 @@ use std::sync::Arc;
 use flotte_proto::chunk_refuser::Extent;
 use flotte_proto::{ShareStrategy, SpillRule};
 
-use super::affinity::slot_of;
+use super::affinity::{slot_of, topic_hash};
 use super::share::Share;
 use super::slots::{SLOTS, Slots};
-use crate::group::sessions::queue::{Demand, Parking, QueueEntry, Size, fits_chunk};
+use crate::group::sessions::queue::{Demand, Parking, QueueEntry, Readers, Size, fits_chunk};
 
 /// A search ends when it has found this many messages, or KiB.
 const FOUND_MAX: u64 = 6_144;
@@ -23,7 +25,10 @@ type Owner = Option<usize>;
 
 #[derive(Debug, Default)]
 struct Batch {
-    owner: Owner,
+    owners: BTreeSet<Owner>,
+    /// The rights that exclude each message, and the hashes of the topics. Empty if the share knows no rights.
+    excluding: BTreeSet<Vec<u64>>,
+    topics: BTreeSet<u32>,
     sequences: Vec<u64>,
     size: Size,
     slots: Slots,
@@ -39,9 +44,9 @@ struct Search<'a> {
     /// The batches that have ended, and are worth a chunk.
     found: Vec<Batch>,
     found_size: Size,
-    /// For each slot, the owner of its latest message. Only that batch can hold the slot.
+    /// For each slot, the key of its latest batch. Only that batch can hold the slot.
     holders: Vec<Owner>,
-    /// For each slot that was seen, the owner of the messages that nobody has refused.
+    /// For each slot that was seen, the owner of the messages that all members may read.
     owners: Vec<Option<Owner>>,
     /// For each member, the earlier messages that it may take.
     ahead: Vec<Size>,
@@ -83,15 +88,37 @@ impl Share {
 
     fn describe(&self, batch: &Batch) -> Parking {
         let is_by_slot = self.strategy == ShareStrategy::WaitByTopic;
-        let owner = batch.owner.map(|at| &self.members[at]);
+        let rights_with = |count: usize| {
+            let excluded = |hash: &u64| {
+                batch
+                    .excluding
+                    .iter()
+                    .filter(|all| all.binary_search(hash).is_ok())
+                    .count()
+            };
+            self.rights
+                .hashes()
+                .filter(|hash| excluded(hash) == count)
+                .collect()
+        };
         let mut parking = Parking {
             copies: batch
                 .sequences
                 .iter()
                 .map(|sequence| (*sequence, Vec::new()))
                 .collect(),
-            refusers: Vec::new(),
-            owner: owner.map(|one| Arc::clone(&one.client)),
+            readers: Readers {
+                refusers: Vec::new(),
+                owners: batch
+                    .owners
+                    .iter()
+                    .flatten()
+                    .map(|at| Arc::clone(&self.members[*at].client))
+                    .collect(),
+                lineup: self.lineup(),
+                admitting: rights_with(0),
+                excluding: rights_with(batch.excluding.len()),
+            },
             slots: if is_by_slot {
                 batch.slots.words().to_vec()
             } else {
@@ -109,19 +136,18 @@ impl Share {
                 .iter_mut()
                 .filter(|(sequence, _)| self.returned.is_refused_by(*sequence, &member.client))
             {
-                refusers.push(parking.refusers.len() as u32);
+                refusers.push(parking.readers.refusers.len() as u32);
                 count += 1;
             }
-            let competes = is_by_slot
-                && member.node.is_some()
-                && owner.is_some_and(|one| one.is_stalled == member.is_stalled);
             let extent = match count {
                 0 => continue,
                 _ if count == batch.size.copies => Extent::All,
-                _ if competes => Extent::Preferred,
                 _ => Extent::Some,
             };
-            parking.refusers.push((Arc::clone(&member.client), extent));
+            parking
+                .readers
+                .refusers
+                .push((Arc::clone(&member.client), extent));
         }
         parking
     }
@@ -163,10 +189,11 @@ impl Search<'_> {
             _ => 0,
         };
         let is_refused = !share.returned.refusers(sequence).is_empty();
+        let excluding = share.rights.excluding(&share.queue, sequence);
         let owner = if !share.has_affinity() {
             None
-        } else if is_refused {
-            share.member_of(sequence)
+        } else if is_refused || !excluding.is_empty() {
+            share.member_among(sequence, excluding.clone())
         } else {
             *self.owners[slot as usize].get_or_insert_with(|| share.member_of(sequence))
         };
@@ -175,29 +202,39 @@ impl Search<'_> {
             && (is_refused || owner.is_some())
             && fits_chunk(copy)
             && !self.left_open.contains(&sequence);
-        let holder = std::mem::replace(&mut self.holders[slot as usize], owner);
-        if (!fits || holder != owner)
-            && self
-                .batches
-                .get(&holder)
-                .is_some_and(|one| one.slots.contains(slot))
-        {
-            self.end(holder);
-        }
-        if fits {
-            let batch = self.batches.entry(owner).or_default();
-            batch.sequences.push(sequence);
-            batch.slots.insert(slot);
-            (batch.owner, batch.size) = (
-                owner,
-                batch.size + Size::one(share.queue.bytes_of(sequence)),
-            );
-            if batch
-                .size
-                .reaches(Size::limit(self.rule.chunk_copies.into()))
-            {
-                self.end(owner);
+        let topic = (!share.rights.is_empty()).then(|| topic_hash(&share.queue, sequence));
+        let holder = self.holders[slot as usize];
+        let open = self
+            .batches
+            .get(&holder)
+            .filter(|one| one.slots.contains(slot));
+        if !fits {
+            let is_apart = |one: &Batch| {
+                topic.is_some_and(|topic| !one.topics.contains(&topic))
+                    && !one.owners.contains(&owner)
+                    && !one.excluding.contains(&excluding)
+            };
+            if !open.is_none_or(is_apart) {
+                self.end(holder);
             }
+            return;
+        }
+        let key = open.map_or(owner, |_| holder);
+        self.holders[slot as usize] = key;
+        let batch = self.batches.entry(key).or_default();
+        batch.sequences.push(sequence);
+        batch.slots.insert(slot);
+        batch.owners.insert(owner);
+        if let Some(topic) = topic {
+            batch.topics.insert(topic);
+            batch.excluding.insert(excluding);
+        }
+        batch.size = batch.size + Size::one(share.queue.bytes_of(sequence));
+        if batch
+            .size
+            .reaches(Size::limit(self.rule.chunk_copies.into()))
+        {
+            self.end(key);
         }
     }
 

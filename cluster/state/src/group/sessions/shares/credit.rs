@@ -27,18 +27,13 @@ impl Share {
             taken_end,
             credit,
             gives_back,
-            checked_end,
         } = report;
-        let member = &mut self.members[at];
-        if checked_end > member.checked_end {
-            (member.checked_end, member.holds_since_ms) = (checked_end, 0);
-        }
         // The repeats of a previous connection stay, and use no credit.
-        let untaken = taken_end.max(member.repeated_end);
+        let untaken = taken_end.max(self.members[at].repeated_end);
         if let Some(random) = gives_back {
             for (number, sequence) in Vec::from_iter(self.members[at].unmoved(untaken)) {
                 self.members[at].remove(number);
-                self.take_back(at, number, sequence);
+                self.returned.insert(sequence);
             }
             // The member's node has ignored all updates since it proposed this.
             context

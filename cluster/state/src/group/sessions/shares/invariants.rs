@@ -19,8 +19,7 @@ impl Share {
                 .iter()
                 .take_while(|one| self.may_pass(at, one));
             assert_eq!(member.passed_chunks, passed.count());
-            let stays = member.terms.is_durable || member.fenced_at.is_some();
-            assert!(member.node.is_some() || stays && member.load() == 0);
+            assert!(member.node.is_some() || member.terms.is_durable && member.load() == 0);
             for (_, given, _) in member.given(0) {
                 match given {
                     Given::Here(sequence, _) | Given::Offered(sequence) => add(sequence),

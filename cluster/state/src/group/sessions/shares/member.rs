@@ -54,8 +54,6 @@ pub(super) struct Terms {
     pub lane_ids: u32,
     /// A hash of what the member may read, or 0.
     pub rights: u64,
-    /// Its node checks the messages of at least this size: see `checks`.
-    pub checked_bytes_min: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -84,16 +82,8 @@ pub(super) struct Member {
     pub credit: Option<Credit>,
     /// How many parked chunks the member may pass, from the first one on: see `passing`.
     pub passed_chunks: usize,
-    /// The member may read its messages below this number.
-    pub checked_end: u64,
     /// The messages below this number were assigned under other rights, so their refusals do not count.
     pub old_rights_end: u64,
-    /// The member waits for the checks of another one.
-    pub is_held: bool,
-    /// The state time since which others wait for the member's next check, or 0.
-    pub holds_since_ms: u64,
-    /// The node of a fenced connection, which has still to close it.
-    pub fenced_at: Option<NodeRef>,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -126,7 +116,6 @@ impl Terms {
             counts_open: join.counts_open,
             lane_ids: join.ids,
             rights: join.rights,
-            checked_bytes_min: join.checked_bytes_min,
         }
     }
 
@@ -137,11 +126,6 @@ impl Terms {
             lane_ids: join.ids.checked_div(lanes).map_or(0, |ids| ids.max(1)),
             ..Self::of(join)
         }
-    }
-
-    pub fn must_check(self, bytes: u64) -> bool {
-        self.checked_bytes_min
-            .is_some_and(|min| bytes >= min.into())
     }
 
     /// Messages whose numbers differ by a multiple of this have the same packet id.
@@ -183,11 +167,7 @@ impl Member {
             stray_moves: BTreeSet::new(),
             credit: None,
             passed_chunks: 0,
-            checked_end: 0,
             old_rights_end: 0,
-            is_held: false,
-            holds_since_ms: 0,
-            fenced_at: None,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
@@ -199,25 +179,8 @@ impl Member {
         if terms.rights != self.terms.rights {
             self.old_rights_end = self.end;
         }
-        if epoch != self.epoch {
-            self.checked_end = 0;
-        } else if terms.checked_bytes_min != self.terms.checked_bytes_min {
-            self.checked_end = self.end;
-        }
         self.left_open.clear();
         (self.epoch, self.node, self.terms) = (epoch, Some(node), terms);
-    }
-
-    /// The sequences of the messages that the member's node has still to check.
-    pub fn unchecked(&self) -> impl Iterator<Item = u64> {
-        let from = self
-            .terms
-            .checked_bytes_min
-            .map_or(u64::MAX, |_| self.checked_end);
-        let large = self
-            .given(from)
-            .filter(|(.., bytes)| self.terms.must_check(*bytes));
-        large.filter_map(|(_, given, _)| given.sequence())
     }
 
     /// The number and the sequence of each message from `from` on, unless it moves or has moved.
@@ -233,11 +196,6 @@ impl Member {
 
     /// Tells whether the member can take a message.
     pub fn has_capacity(&self) -> bool {
-        !self.is_held && self.has_room()
-    }
-
-    /// Tells whether the member could take a message if it were not held.
-    pub fn has_room(&self) -> bool {
         let has_space = match self.terms.lane_ids {
             0 => self.bytes < BYTES_MAX,
             _ => self.bytes < LANE_BYTES_MAX,
@@ -362,7 +320,7 @@ impl Member {
     /// Marks the member as offline and returns its assigned messages with their numbers. The numbering does not restart.
     pub fn leave(&mut self) -> Vec<(u64, Given)> {
         (self.node, self.bytes, self.credit) = (None, 0, None);
-        (self.full_since_ms, self.is_stalled, self.fenced_at) = (0, false, None);
+        (self.full_since_ms, self.is_stalled) = (0, false);
         let given = std::mem::take(&mut self.given).into_iter();
         given.map(|(number, (given, _))| (number, given)).collect()
     }

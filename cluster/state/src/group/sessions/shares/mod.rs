@@ -5,7 +5,6 @@
 mod affinity;
 mod backup;
 mod batches;
-mod checks;
 mod credit;
 mod enqueuing;
 mod former;
@@ -23,6 +22,7 @@ mod parking;
 mod passing;
 mod records;
 mod returned;
+mod rights;
 mod share;
 mod slots;
 mod stalls;
@@ -322,8 +322,7 @@ impl Shares {
     pub fn home_of(&self, watcher: &[u8]) -> Option<NodeRef> {
         let (share, client) = member::parts_of(watcher)?;
         let share = self.all.get(std::str::from_utf8(share).ok()?)?;
-        let member = &share.members[share.place_of(client)?];
-        member.node.or(member.fenced_at)
+        share.members[share.place_of(client)?].node
     }
 
     /// Returns a command to commit for each member or former member whose node is gone.
@@ -427,19 +426,18 @@ impl Share {
         if self.members[at].epoch > join.epoch {
             return None;
         }
+        self.learn_rights(at, join);
         let is_new_connection = self.members[at].epoch < join.epoch;
         if is_new_connection {
             // The previous connection may still be open, and all of its assigned messages may have been sent.
             self.leave(at, SentEnd::Unknown, context);
             self.members[at].credit = join.credit.map(|left| Credit { taken_end: 0, left });
             if join.resumes {
-                self.resume(at);
+                self.resume(at, join.rights);
                 context
                     .updates
                     .push(Arc::clone(&self.members[at].watcher_key));
             }
-        } else if self.members[at].fenced_at.is_some() {
-            return Some(self.wanted());
         }
         if needs_queue(join) {
             (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());

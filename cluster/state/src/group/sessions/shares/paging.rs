@@ -81,8 +81,11 @@ impl Share {
     /// An upper bound for the number of stranded messages.
     fn stranded(&self, now_ms: u64) -> usize {
         let waiting = self.returned.waiting().len();
-        if waiting == 0 {
-            return 0;
+        // Nobody is asked about the messages that a hung member may read, so refusals do not show them.
+        if waiting == 0
+            || !self.rights.is_empty() && self.members.iter().any(|one| hangs(one, now_ms))
+        {
+            return waiting;
         }
         let working = self
             .members

@@ -129,8 +129,8 @@ impl Share {
         };
         let open = self.members.iter().filter(|one| one.has_capacity());
         let reached = open.filter_map(|one| {
-            let owner = &self.queue.parked().get(one.passed_chunks)?.owner;
-            Some((owner.as_ref() != Some(&one.client), one.passed_chunks))
+            let owners = &self.queue.parked().get(one.passed_chunks)?.readers.owners;
+            Some((!owners.contains(&one.client), one.passed_chunks))
         });
         // Owners come first, because another member may search many chunks for its few messages.
         let (_, place) = reached
@@ -230,6 +230,7 @@ impl Share {
     pub(super) fn forget_refusals(&mut self, client: &[u8], counts: &mut Counts) {
         self.returned.forget_member(client);
         self.queue.forget_refuser(client);
+        self.forget_unused_rights();
         for sequence in self.returned.refused_by_all(self.members.len()) {
             self.done(sequence, Fate::Denied, counts);
         }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use flotte_proto::ShareStrategy;
 use flotte_proto::chunk_refuser::Extent;
+use twox_hash::XxHash3_64;
 
+use super::member::Member;
 use super::share::Share;
 use super::slots::Slots;
 use crate::group::sessions::queue::ParkedChunk;
@@ -14,10 +16,6 @@ impl Share {
     /// Call it after members have joined, left, stalled or changed places.
     pub fn handle_members_changed(&mut self) {
         self.returned.handle_members_changed();
-        self.awaits_checks |= self
-            .members
-            .iter()
-            .any(|one| one.terms.checked_bytes_min.is_some());
         for member in &mut self.members {
             member.passed_chunks = 0;
         }
@@ -53,7 +51,7 @@ impl Share {
         let mut checked: BTreeMap<_, Slots> = BTreeMap::new();
         for one in self.queue.parked().range(from..) {
             if checked
-                .entry((&one.owner, &one.refusers))
+                .entry(&one.readers)
                 .or_default()
                 .merge(&Slots::of(one))
             {
@@ -68,36 +66,67 @@ impl Share {
         }
     }
 
-    /// A member passes what it has refused, and what the strategy would rather give to a member that has refused nothing of the chunk.
     pub fn may_pass(&self, at: usize, one: &ParkedChunk) -> bool {
-        let member = &self.members[at];
-        let refused = one.refused_by(&member.client);
-        if member.node.is_none() || refused == Extent::All {
+        let (member, readers) = (&self.members[at], &one.readers);
+        let has_refused = |member: &Member| one.refused_by(&member.client) == Extent::All;
+        if member.node.is_none() || has_refused(member) {
             return member.node.is_some();
         }
-        let is_willing = |other: usize| {
-            self.members[other].node.is_some()
-                && one.refused_by(&self.members[other].client) == Extent::None
+        let reads_none = |member: &Member| {
+            readers
+                .excluding
+                .binary_search(&member.terms.rights)
+                .is_ok()
+                || has_refused(member)
+        };
+        // If no member may read a chunk, all must be asked, so that it is dropped.
+        reads_none(member) && !self.members.iter().all(reads_none)
+            || readers.lineup != 0
+                && !readers.owners.contains(&member.client)
+                && readers.lineup == self.lineup()
+            || self.prefers_others(at, one)
+    }
+
+    /// A hash of all that chooses the member of a message, besides refusals. 0 if messages wait for no particular member.
+    pub fn lineup(&self) -> u64 {
+        if !self.has_affinity() {
+            return 0;
+        }
+        let connected = self.members.iter().filter(|one| one.node.is_some());
+        connected.fold(self.strategy as u64, |hash, one| {
+            XxHash3_64::oneshot_with_seed(hash ^ one.terms.rights, &one.client)
+                .rotate_left(one.is_stalled.into())
+        })
+    }
+
+    /// Tells whether the strategy would rather give each message to a member that has refused none, and may read what this one may.
+    fn prefers_others(&self, at: usize, one: &ParkedChunk) -> bool {
+        let member = &self.members[at];
+        let is_willing = |other: &Member| {
+            other.node.is_some()
+                && one.refused_by(&other.client) == Extent::None
+                && (self.rights.covers(other.terms.rights, member.terms.rights)
+                    || one
+                        .readers
+                        .admitting
+                        .binary_search(&other.terms.rights)
+                        .is_ok())
         };
         if self.strategy != ShareStrategy::WaitByTopic {
-            return self.strategy == ShareStrategy::WaitSticky && (0..at).any(is_willing);
+            return self.strategy == ShareStrategy::WaitSticky
+                && self.members[..at].iter().any(is_willing);
         }
         let owner = one
-            .owner
-            .as_ref()
-            .and_then(|client| self.place_of(client))
-            .filter(|owner| is_willing(*owner));
-        if refused == Extent::Preferred
-            && owner.is_some_and(|owner| member.is_stalled || !self.members[owner].is_stalled)
-        {
-            return true;
-        }
+            .readers
+            .owners
+            .first()
+            .and_then(|client| self.place_of(client));
         Slots::of(one).iter().all(|slot| {
             // The owner nearly always ends this search.
             let mut others = owner.into_iter().chain(0..self.members.len());
             others.any(|other| {
                 (self.members[other].rank(slot), other) > (member.rank(slot), at)
-                    && is_willing(other)
+                    && is_willing(&self.members[other])
             })
         })
     }

@@ -75,7 +75,9 @@ impl Shares {
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         share.new_waiting = record.new_waiting;
-        share.awaits_checks = record.awaits_checks;
+        for one in record.rights {
+            share.rights.insert(one.hash, &one.read_rights);
+        }
         share.lane = record.lane;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -107,10 +109,7 @@ impl Shares {
                 left: one.credit,
             });
             restored.repeated_end = member.repeated_end;
-            (restored.checked_end, restored.is_held) = (member.checked_end, member.held);
             restored.old_rights_end = member.old_rights_end;
-            restored.holds_since_ms = member.holds_since_ms;
-            restored.fenced_at = member.fenced_at.map(node_ref);
             restored.passed_chunks = member.passed_chunks as usize;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
             restored.stray_moves.extend(member.stray_moves);
@@ -159,7 +158,7 @@ impl Share {
             strategy: self.strategy.into(),
             assigned_ms: self.assigned_ms,
             new_waiting: self.new_waiting,
-            awaits_checks: self.awaits_checks,
+            rights: self.rights.records(),
             lane: self.lane,
         }
     }
@@ -208,10 +207,9 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             credit: None,
             turn: 0,
             rights: member.terms.rights,
-            checked_bytes_min: member.terms.checked_bytes_min,
+            read_rights: Bytes::new(),
         }),
         owner: member.node.map(owner),
-        fenced_at: member.fenced_at.map(owner),
         first: member.first(),
         given: given_records(member),
         refused,
@@ -224,10 +222,7 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             ..IntakeReport::default()
         }),
         stalled: member.is_stalled,
-        checked_end: member.checked_end,
         old_rights_end: member.old_rights_end,
-        held: member.is_held,
-        holds_since_ms: member.holds_since_ms,
         passed_chunks: member.passed_chunks as u32,
         stray_moves: member.stray_moves.iter().copied().collect(),
     }

@@ -49,27 +49,22 @@ impl Returned {
         self.waiting.remove(&sequence)
     }
 
-    /// Returns the waiting messages by member.
+    /// Returns the waiting messages by member. `key_of` gets a message and its refusers.
     pub fn tracks(
         &mut self,
-        slot_of: impl Fn(u64) -> u32,
+        key_of: impl Fn(u64, Vec<Client>) -> TrackKey,
         member_of: impl Fn(&TrackKey) -> Option<usize>,
     ) -> &Tracks {
         let tracks = self.tracks.get_or_insert_with(|| Tracks::of(&self.waiting));
-        let key_of = |sequence| TrackKey {
-            slot: slot_of(sequence),
-            refusers: refusers(&self.refused, sequence),
-        };
-        tracks.update(key_of, member_of);
+        tracks.update(
+            |sequence| key_of(sequence, refusers(&self.refused, sequence)),
+            member_of,
+        );
         tracks
     }
 
-    /// The oldest waiting message of the same slot that this member has not refused. Call [`Returned::tracks`] first.
-    pub fn first_of_slot(&self, sequence: u64, client: &Client) -> Option<u64> {
-        self.tracks
-            .as_ref()
-            .filter(|_| self.has_refusals())?
-            .first_of_slot(sequence, client)
+    pub fn handle_new_rights(&mut self) {
+        self.tracks = None;
     }
 
     /// Notes that members have joined, left or changed places.

@@ -8,7 +8,7 @@
 //!      +------ gives it back ---------+    +--------> gone, as nobody else may have it [MQTT-4.8.2-5]
 //! ```
 //! A QoS 2 message for a member with a durable session goes into that session first: see `moves`. A message that a
-//! member may not read waits for the other members: see `returned`.
+//! member may not read waits for the other members: see `returned` and `rights`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use super::former::Former;
 use super::member::{Given, Member};
 use super::moves::{Move, Moves};
 use super::returned::Returned;
+use super::rights::KnownRights;
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
@@ -54,8 +55,7 @@ pub(super) struct Share {
     pub assigned_ms: u64,
     /// The messages that began to wait since the last search for messages to park: see `parking`.
     pub new_waiting: u64,
-    /// A later message could pass an unchecked one: see `checks`.
-    pub awaits_checks: bool,
+    pub rights: KnownRights,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -114,7 +114,7 @@ impl Share {
             turn: 0,
             assigned_ms: 0,
             new_waiting: 0,
-            awaits_checks: false,
+            rights: KnownRights::default(),
             keys: OutboxKeys::default(),
             version,
             lane: None,
@@ -140,7 +140,6 @@ impl Share {
     }
 
     pub fn assign(&mut self, context: &mut ShareContext<'_>) {
-        self.review_checks(context);
         let mut passes = 0;
         while self.has_waiting() && self.with_capacity().next().is_some() {
             let next = if self.has_affinity() {
@@ -172,7 +171,6 @@ impl Share {
                 continue;
             }
             context.updates.push(Arc::clone(&member.watcher_key));
-            self.handle_assigned(at, sequence, bytes, context.now_ms);
         }
     }
 
@@ -284,21 +282,20 @@ impl Share {
                         self.begin_move(at, sequence, context);
                     }
                     Fate::Returned | Fate::Accepted => {
-                        self.take_back(at, number, sequence);
+                        self.returned.insert(sequence);
                         self.members[at].note_open(number, given);
                         // The member is about to leave. It gets no more messages unless it joins again.
                         self.members[at].terms.window = 0;
                     }
                     Fate::Deferred => {
-                        self.take_back(at, number, sequence);
+                        self.returned.insert(sequence);
                         is_busy = true;
                     }
                     Fate::Refused | Fate::TooLarge if number < self.members[at].old_rights_end => {
-                        self.take_back(at, number, sequence)
+                        self.returned.insert(sequence);
                     }
                     fate @ (Fate::Refused | Fate::TooLarge) => {
                         self.returned.refuse(sequence, &self.members[at].client);
-                        self.members[at].holds_since_ms = 0;
                         self.new_waiting += u64::from(context.level >= FeatureLevel::CHUNKS);
                         let last = if fate == Fate::Refused {
                             Fate::Denied
@@ -332,13 +329,15 @@ impl Share {
     /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
         let counts = &mut *context.counts;
-
+        self.recall(at);
         let taken_end = self.members[at]
             .credit
             .map_or(u64::MAX, |one| one.taken_end);
         for (number, given) in self.members[at].leave() {
             match given {
-                Given::Offered(sequence) => self.take_back(at, number, sequence),
+                Given::Offered(sequence) => {
+                    self.returned.insert(sequence);
+                }
                 Given::Moving(key) if context.level >= FeatureLevel::FLOWING_QUEUES => {
                     self.members[at].stray_moves.insert(key);
                 }
@@ -366,7 +365,9 @@ impl Share {
                 SentEnd::At(end) if is_exact && number < end => {
                     self.done(sequence, Fate::Abandoned, counts);
                 }
-                _ => self.take_back(at, number, sequence),
+                _ => {
+                    self.returned.insert(sequence);
+                }
             }
         }
         self.handle_members_changed();
@@ -411,9 +412,6 @@ impl Share {
 
     /// Returns a member's copies starting at `from`, within the limits. A copy that was moved to the session has no message.
     pub fn page(&self, member: &Member, from: u64, size: PageSize) -> Vec<QueuedCopy> {
-        if member.fenced_at.is_some() && from <= member.end() {
-            return vec![QueuedCopy::fence(member.end())];
-        }
         let (numbered, mut taken) = (member.given(from), 0);
         // To keep the order, later messages wait for a pending move.
         let numbered = numbered.take_while(|(_, given, _)| !matches!(given, Given::Moving(_)));

@@ -75,10 +75,13 @@ impl Share {
         // A member that waits for stray moves must get those messages before later ones go elsewhere.
         let is_pressed = |member: &Member| is_urgent && member.stray_moves.is_empty();
         let mut members = self.members.iter();
-        if self.strategy == ShareStrategy::WaitSticky {
+        if self.strategy == ShareStrategy::WaitSticky && self.rights.is_empty() {
             let at = members.position(|one| one.node.is_some())?;
             let is_due = is_pressed(&self.members[at]) || now_ms >= self.assigned_ms + STALL_MS;
             return (is_due && is_full(&self.members[at])).then_some(at);
+        } else if self.strategy == ShareStrategy::WaitSticky {
+            // Each member may be the first reader of some messages. It holds up those behind it.
+            members = self.members[..self.members.iter().rposition(is_idle)?].iter();
         }
         members.position(|one| {
             (is_pressed(one) || hangs(one, now_ms)) && is_full(one) && !one.is_stalled
@@ -91,5 +94,5 @@ pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {
 }
 
 pub(super) fn is_full(member: &Member) -> bool {
-    member.node.is_some() && !member.has_room()
+    member.node.is_some() && !member.has_capacity()
 }

@@ -13,6 +13,8 @@ pub(super) struct TrackKey {
     pub slot: u32,
     /// The members that have refused the message.
     pub refusers: Vec<Arc<[u8]>>,
+    /// The sorted hashes of the rights that exclude it.
+    pub excluding: Vec<u64>,
 }
 
 /// Messages are named by their sequences, and members by their places.
@@ -100,28 +102,6 @@ impl Tracks {
             });
             track.change(&mut self.heads, |messages| messages.insert(sequence));
         }
-    }
-
-    /// The oldest message of the same slot that this member has not refused.
-    pub fn first_of_slot(&self, sequence: u64, client: &Arc<[u8]>) -> Option<u64> {
-        let tracks = self.of_slot(self.keys.get(&sequence)?.slot);
-        let open = tracks.filter(|(key, _)| !key.refusers.contains(client));
-        open.filter_map(|(_, track)| track.messages.first().copied())
-            .min()
-    }
-
-    pub fn members_of_slot(&self, slot: u32) -> impl Iterator<Item = usize> {
-        self.of_slot(slot).filter_map(|(_, track)| track.member)
-    }
-
-    fn of_slot(&self, slot: u32) -> impl Iterator<Item = (&Arc<TrackKey>, &Track)> {
-        let start = TrackKey {
-            slot,
-            refusers: Vec::new(),
-        };
-        self.tracks
-            .range(start..)
-            .take_while(move |(key, _)| key.slot == slot)
     }
 
     /// The oldest message that waits for this member.

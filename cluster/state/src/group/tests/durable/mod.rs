@@ -2,13 +2,13 @@
 
 mod backup;
 mod ceiling;
-mod checks;
 mod chunks;
 mod devices;
 mod ended_shares;
 mod lanes;
 mod late;
 mod parking;
+mod readers;
 mod refusals;
 mod sinks;
 mod team;

@@ -1,6 +1,9 @@
 //! The workers of one shared queue, for tests.
 
-use flotte_proto::{DropExpired, IntakeReport, JoinShare, LeaveShare, SettledRun, ShareStrategy};
+use flotte_proto::{
+    DropExpired, IntakeReport, JoinShare, LeaveShare, ReadRights, SettledRun, ShareStrategy,
+    TopicRule, TopicRules,
+};
 
 use super::chunks::{ALL, SHARE, delivered, number_of, numbered, roomy, spilling};
 use super::*;
@@ -24,8 +27,12 @@ pub struct Team {
     pub is_equal: bool,
     /// The jobs come from this many publishers in turn. With 0, each job has its own hash.
     pub publishers: u32,
-    /// Unless it is 0, members join with these rights, check their jobs and resume them.
+    /// Unless it is 0, members join with this hash of their rights, and resume their jobs.
     pub rights: u64,
+    /// If set, a bit for each class of jobs that a member may read. Its joins tell that to the queue.
+    pub grants: Vec<u8>,
+    /// It is the first level of a job's topic.
+    pub class_of: fn(u32) -> u32,
 }
 
 impl Team {
@@ -41,6 +48,8 @@ impl Team {
             is_equal: false,
             publishers: 0,
             rights: 0,
+            grants: Vec::new(),
+            class_of: |job| job % 4,
         };
         for member in 0..members {
             team.come(member);
@@ -80,7 +89,7 @@ impl Team {
 
     /// Joins with the current connection.
     pub fn join(&mut self, member: usize) {
-        let join = JoinShare {
+        let mut join = JoinShare {
             share: SHARE.into(),
             client: member.to_string().into(),
             epoch: self.epochs[member],
@@ -89,13 +98,31 @@ impl Team {
             durable: true,
             counts_open: true,
             rights: self.rights,
-            checked_bytes_min: (self.rights != 0).then_some(0),
             remembers: self.rights != 0,
             resumes: self.rights != 0,
             limits: Some(self.limits),
             strategy: self.strategy.into(),
             ..JoinShare::default()
         };
+        if let Some(grant) = self.grants.get(member) {
+            let rules = (0..4).map(|class| TopicRule {
+                filter: format!("{class}/+"),
+                qos_bits: 7,
+                allows: grant & (1 << class) != 0,
+            });
+            let topics = Some(TopicRules {
+                rules: rules.collect(),
+                maps_certificates: false,
+            });
+            join.read_rights = ReadRights {
+                qos: 1,
+                topics,
+                packet_limit: None,
+            }
+            .encode_to_vec()
+            .into();
+            join.rights = 100 + u64::from(*grant);
+        }
         self.rig.run(A, Command::JoinShare(join));
     }
 
@@ -114,6 +141,10 @@ impl Team {
         for _ in 0..count {
             let mut job = numbered(self.published, 100, expiry_ms);
             job.share = SHARE.into();
+            if !self.grants.is_empty() {
+                job.message.as_mut().unwrap().topic =
+                    format!("{}/{}", (self.class_of)(self.published), self.published).into();
+            }
             if self.publishers > 0 {
                 job.message.as_mut().unwrap().slot = 1 + self.published % self.publishers;
             }
@@ -126,7 +157,7 @@ impl Team {
     pub fn work(&mut self, member: usize, turns: usize) -> bool {
         for turn in 0..turns {
             let mut runs = Vec::new();
-            for job in self.jobs(member).into_iter().filter(|job| !job.is_fence()) {
+            for job in self.jobs(member) {
                 let mut run = delivered(job.sequence);
                 if self.may_read(member, &job) {
                     self.done[member].push(number_of(&job));
@@ -146,7 +177,7 @@ impl Team {
         true
     }
 
-    /// Refuses the jobs that a member may not read, and reports the others as checked.
+    /// Refuses the jobs that a member may not read, and gives it credit.
     pub fn check(&mut self, member: usize) {
         self.report(member, None);
     }
@@ -158,8 +189,7 @@ impl Team {
 
     fn report(&mut self, member: usize, gives_back: Option<u32>) {
         let mut jobs = self.jobs(member);
-        let checked_end = jobs.last().map_or(0, |job| job.sequence + 1);
-        jobs.retain(|job| !job.is_fence() && !self.may_read(member, job));
+        jobs.retain(|job| !self.may_read(member, job));
         let runs = jobs.iter().map(|job| SettledRun {
             fate: Fate::Refused.into(),
             ..delivered(job.sequence)
@@ -168,12 +198,14 @@ impl Team {
             taken_end: 0,
             credit: if gives_back.is_some() { 0 } else { u32::MAX },
             gives_back,
-            checked_end,
         };
         self.settle(member, runs.collect(), Some(intake));
     }
 
-    fn may_read(&self, member: usize, job: &QueuedCopy) -> bool {
+    pub fn may_read(&self, member: usize, job: &QueuedCopy) -> bool {
+        if let Some(grant) = self.grants.get(member) {
+            return grant & (1 << (self.class_of)(number_of(job))) != 0;
+        }
         self.is_equal || number_of(job) as usize % self.done.len() == member
     }
 

@@ -435,7 +435,5 @@ fn terms(filter: usize) -> ShareTerms {
         strategy: FILTERS[filter].strategy.expect("the filter is shared"),
         lanes: 0,
         ids: IdBlock::IDS as u32,
-        rights: 0,
-        checked_bytes_min: None,
     }
 }

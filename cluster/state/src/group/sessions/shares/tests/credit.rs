@@ -23,7 +23,6 @@ fn report(
         1,
         vec![],
         Some(IntakeReport {
-            checked_end: 0,
             taken_end,
             credit,
             gives_back,

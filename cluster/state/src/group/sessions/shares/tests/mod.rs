@@ -435,7 +435,7 @@ proptest! {
                     bench.settle(names[who], epochs[who], first, count, fate);
                 }
                 Step::Intake(who, taken_end, credit, gives_back) => {
-                    bench.report(names[who], epochs[who], vec![], Some(IntakeReport { taken_end, credit, gives_back, checked_end: 0 }));
+                    bench.report(names[who], epochs[who], vec![], Some(IntakeReport { taken_end, credit, gives_back }));
                 }
                 Step::Moved(taken) => {
                     if let Some((key, _)) = bench.moving().into_iter().next() {

@@ -1,0 +1,167 @@
+//! Tests of shared queues whose members may each read other jobs.
+
+use std::collections::BTreeSet;
+
+use flotte_proto::ShareStrategy;
+use proptest::prelude::*;
+
+use super::chunks::{number_of, roomy, spilling};
+use super::team::{STRATEGIES, Team};
+
+fn team(members: usize, strategy: ShareStrategy, publishers: u32) -> Team {
+    let mut team = Team {
+        rights: 1,
+        publishers,
+        ..Team::new(spilling(), members, strategy, roomy())
+    };
+    for member in 0..members {
+        team.come(member);
+        team.go(member, false);
+    }
+    team
+}
+
+fn jobs(team: &Team, member: usize) -> Vec<u32> {
+    team.jobs(member).iter().map(number_of).collect()
+}
+
+#[test]
+fn refusals_last_until_the_rights_change() {
+    for strategy in STRATEGIES {
+        let mut team = team(2, strategy, 1);
+        team.publish(100, None);
+        team.come(0);
+        team.work(0, usize::MAX);
+        team.go(0, false);
+        team.rig.state = team.rig.restored();
+        team.publish(3, None);
+        team.come(0);
+        assert_eq!(jobs(&team, 0), [100, 101, 102]);
+
+        team.rights = 2;
+        team.come(0);
+        // This refusal was on its way.
+        team.work(0, 1);
+        team.is_equal = true;
+        team.work(0, usize::MAX);
+        assert_eq!(team.done[0].len(), 103);
+    }
+}
+
+/// All members are connected.
+fn granted(grants: &[u8], strategy: ShareStrategy, publishers: u32) -> Team {
+    let mut team = Team {
+        grants: grants.into(),
+        ..team(grants.len(), strategy, publishers)
+    };
+    team.rig.spill.as_mut().unwrap().passed_max = 100;
+    (0..grants.len()).for_each(|member| team.come(member));
+    team
+}
+
+#[test]
+fn a_member_gets_its_jobs_while_the_readers_of_others_do_nothing() {
+    let mixes: [fn(u32) -> u32; 2] = [|job| job % 3, |job| if job % 16 < 3 { job % 16 } else { 0 }];
+    for strategy in &STRATEGIES[1..] {
+        for (class_of, publishers) in mixes.into_iter().flat_map(|one| [(one, 1), (one, 0)]) {
+            let mut team = Team {
+                class_of,
+                ..granted(&[1, 2, 4, 8], *strategy, publishers)
+            };
+            team.publish(400, None);
+            for member in [2, 1, 0] {
+                assert!(team.rig.state.backlog().copies < 80, "{strategy:?}");
+                team.work(member, usize::MAX);
+                if publishers == 0 {
+                    team.done[member].sort_unstable();
+                }
+                assert_eq!(
+                    team.done[member],
+                    Vec::from_iter((0..400).filter(|job| class_of(*job) == member as u32)),
+                    "{strategy:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_returns_waits_for_no_refusal() {
+    for strategy in &STRATEGIES[1..] {
+        let mut team = granted(&[0, 15], *strategy, 1);
+        team.go(1, false);
+        team.publish(50, None);
+        assert_eq!(jobs(&team, 0), [0, 1, 2]);
+        assert_eq!(team.catch_up(), Vec::from_iter(0..50));
+    }
+}
+
+#[test]
+fn only_refusals_drop_a_job_that_nobody_may_read() {
+    for strategy in &STRATEGIES[1..] {
+        let mut team = granted(&[0, 0], *strategy, 1);
+        team.publish(100, None);
+        team.grants[1] = 1;
+        team.join(1);
+        while (0..2).any(|member| team.work(member, 5)) {}
+        assert_eq!(team.done[1], Vec::from_iter((0..100).step_by(4)));
+        assert_eq!(team.rig.state.backlog().disk_bytes, 0);
+    }
+}
+
+#[test]
+fn with_sticky_a_hung_reader_loses_its_place_while_another_one_works() {
+    let mut team = granted(&[1, 2, 15], ShareStrategy::WaitSticky, 1);
+    for _ in 0..10 {
+        team.publish(4, None);
+        team.rig.now_ms += 2_000;
+        while team.work(0, 1) || team.work(2, 1) {}
+    }
+    assert_eq!((team.done[0].len(), team.done[2].len()), (10, 27));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// The last member stays away until the end, so nothing is dropped.
+    #[test]
+    fn jobs_reach_their_readers_in_order_while_members_and_rights_change(
+        events in prop::collection::vec((0..18u8, 0..3usize, 0..16u8), 60..120),
+        grants in [0..16u8, 0..16u8, 0..16u8, 15..16u8],
+        strategy in prop::sample::select(&STRATEGIES[1..]),
+        publishers in prop::sample::select(&[1, 3][..]),
+    ) {
+        let mut teams = [grants; 2].map(|grants| granted(&grants, strategy, publishers));
+        teams.iter_mut().for_each(|team| team.go(3, false));
+        let (mut seen, period) = (BTreeSet::new(), 4 * publishers);
+        for (kind, member, count) in events {
+            for team in &mut teams {
+                match kind {
+                    0..2 => team.go(member, false),
+                    2..5 => team.come(member),
+                    5 => team.give_back(member),
+                    6 => {
+                        team.grants[member] = count;
+                        team.join(member);
+                    }
+                    7..11 => team.publish(count.into(), None),
+                    11..13 => team.check(member),
+                    13 => team.wait(),
+                    _ => drop(team.work(member, 1)),
+                }
+            }
+            let team = &teams[0];
+            let assigned = (0..3).flat_map(|member| team.jobs(member).into_iter().filter(move |job| team.may_read(member, job)));
+            seen.extend(assigned.map(|job| number_of(&job)));
+            prop_assert!(seen.iter().all(|job| *job < period || seen.contains(&(job - period))), "{:?}", seen);
+            teams[1].rig.state = teams[1].rig.restored();
+        }
+        prop_assert_eq!(teams[0].rig.state.records().unwrap(), teams[1].rig.state.records().unwrap());
+        let [mut team, _] = teams;
+        (0..4).for_each(|member| team.come(member));
+        while (0..4).any(|member| team.work(member, 2)) {}
+        let mut done = team.done.concat();
+        done.sort_unstable();
+        prop_assert!(done.into_iter().eq(0..team.published));
+    }
+}
