@@ -594,12 +594,13 @@ pub struct ChunkRecord {
     /// The members that have refused messages of a parked chunk.
     #[prost(message, repeated, tag = "6")]
     pub refusers: ::prost::alloc::vec::Vec<ChunkRefuser>,
-    /// The members that its messages waited for when it was made.
+    /// The members that its messages waited for when it was made, sorted.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub owners: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// A hash of the connected members at that time, or 0. While it stays the same, so do the owners.
-    #[prost(fixed64, tag = "8")]
-    pub lineup: u64,
+    /// For each other connected member, a hash of it and the owners at that time. While that stays the same, it gets none of the messages.
+    /// Sorted, and empty if all members may read all messages.
+    #[prost(fixed64, repeated, tag = "8")]
+    pub lineups: ::prost::alloc::vec::Vec<u64>,
     /// The hashes of rights that admit all its messages, and of those that exclude all. Both are sorted.
     #[prost(fixed64, repeated, tag = "9")]
     pub admitting: ::prost::alloc::vec::Vec<u64>,

@@ -208,6 +208,23 @@ fn a_copy_that_rules_lower_to_qos_0_comes_once() {
     });
 }
 
+#[test]
+fn rules_judge_a_job_by_the_qos_of_its_subscription() {
+    let files = Files::new(
+        "flotte",
+        &format!("{ROOT}{HIDDEN}{WITHOUT_ANN}qos = [2]\n"),
+        STICKY,
+    );
+    let node = files.start();
+    block_on(async {
+        let mut ann = Client::connect(node.mqtt(), Version::V5, of(Version::V5, "ann", "a")).await;
+        ann.subscribe("$share/g/open/#", 2).await;
+        let mut root = Client::connect(node.mqtt(), Version::V5, connect("root")).await;
+        publish_numbers(&mut root, "open/y", 0..1).await;
+        assert_eq!(numbers(&take(&mut ann, 1).await), [0]);
+    });
+}
+
 /// A reload joins each member to its queue again, on another thread than that of its connection.
 #[test]
 fn a_reload_undoes_no_subscribe_or_unsubscribe_of_a_member() {

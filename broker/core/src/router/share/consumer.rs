@@ -34,6 +34,8 @@ pub(super) struct Assigned {
     pub lane: LaneId,
     pub copy: QueuedCopy,
     pub bytes: usize,
+    /// The QoS of the subscription. Rules go by it, not by that of the job.
+    granted_qos: QoS,
 }
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
@@ -91,7 +93,12 @@ impl QueueWatcher for ShareConsumer {
 }
 
 impl Assigned {
-    pub fn new(consumer: &Arc<ShareConsumer>, lane: LaneId, copy: QueuedCopy) -> Self {
+    pub fn new(
+        consumer: &Arc<ShareConsumer>,
+        lane: LaneId,
+        copy: QueuedCopy,
+        granted_qos: QoS,
+    ) -> Self {
         let bytes = copy
             .message
             .as_ref()
@@ -102,6 +109,7 @@ impl Assigned {
             lane,
             copy,
             bytes,
+            granted_qos,
         }
     }
 
@@ -176,8 +184,15 @@ impl Assigned {
                     Fate::Denied
                 }
             };
-            qos = allowed_qos(rules, &router.notices, &message.topic, session, qos)
-                .ok_or_else(refusal)?;
+            qos = allowed_qos(
+                rules,
+                &router.notices,
+                &message.topic,
+                session,
+                self.granted_qos,
+            )
+            .ok_or_else(refusal)?
+            .min(qos);
         }
         let (retain, subscription_ids) = (copy.retain, copy.subscription_ids.clone());
         let delivery = Delivery {

@@ -173,7 +173,7 @@ impl Router {
             let now_ms = now_ms();
             for copy in page {
                 let (number, way) = (copy.sequence, Way::of(&copy, exact));
-                let copy = Assigned::new(&member.consumer, lane, copy);
+                let copy = Assigned::new(&member.consumer, lane, copy, member.rights.reader.qos);
                 let checks = checked_bytes_min.is_some_and(|min| copy.bytes >= min as usize);
                 // Below feature level 5, a job moves without an offer. It then keeps its place in the lane until there is capacity.
                 if copy.copy.message.is_none()

@@ -41,7 +41,7 @@ pub struct Readers {
     /// The file names them by their places here.
     pub refusers: Vec<(Client, Extent)>,
     pub owners: Vec<Client>,
-    pub lineup: u64,
+    pub lineups: Vec<u64>,
     pub admitting: Vec<u64>,
     pub excluding: Vec<u64>,
 }
@@ -64,7 +64,7 @@ impl Readers {
                 .map(|one| (one.client[..].into(), one.extent()))
                 .collect(),
             owners: record.owners.iter().map(|one| one[..].into()).collect(),
-            lineup: record.lineup,
+            lineups: record.lineups.clone(),
             admitting: record.admitting.clone(),
             excluding: record.excluding.clone(),
         }
@@ -90,7 +90,7 @@ impl ParkedChunk {
                 .iter()
                 .map(|one| Bytes::copy_from_slice(one))
                 .collect(),
-            lineup: self.readers.lineup,
+            lineups: self.readers.lineups.clone(),
             admitting: self.readers.admitting.clone(),
             excluding: self.readers.excluding.clone(),
             ..Segment::new(Arc::clone(&self.chunk)).record()
@@ -271,7 +271,7 @@ impl Queue {
                 .position(|(one, _)| **one == *client)
             {
                 let readers = Arc::make_mut(&mut one.readers);
-                (readers.refusers[place].1, readers.lineup) = (Extent::None, 0);
+                (readers.refusers[place].1, readers.lineups) = (Extent::None, Vec::new());
             }
         }
     }

@@ -115,7 +115,7 @@ impl Share {
                     .flatten()
                     .map(|at| Arc::clone(&self.members[*at].client))
                     .collect(),
-                lineup: self.lineup(),
+                lineups: Vec::new(),
                 admitting: rights_with(0),
                 excluding: rights_with(batch.excluding.len()),
             },
@@ -148,6 +148,17 @@ impl Share {
                 .readers
                 .refusers
                 .push((Arc::clone(&member.client), extent));
+        }
+        let readers = &mut parking.readers;
+        readers.owners.sort_unstable();
+        if self.has_affinity()
+            && (!readers.refusers.is_empty() || batch.excluding.iter().any(|all| !all.is_empty()))
+        {
+            let others = (0..self.members.len()).filter(|at| {
+                self.members[*at].node.is_some() && !batch.owners.contains(&Some(*at))
+            });
+            readers.lineups = others.map(|at| self.lineup(at, &readers.owners)).collect();
+            readers.lineups.sort_unstable();
         }
         parking
     }
@@ -189,7 +200,7 @@ impl Search<'_> {
             _ => 0,
         };
         let is_refused = !share.returned.refusers(sequence).is_empty();
-        let excluding = share.rights.excluding(&share.queue, sequence);
+        let excluding = share.excluding(sequence);
         let owner = if !share.has_affinity() {
             None
         } else if is_refused || !excluding.is_empty() {

@@ -81,16 +81,25 @@ impl Share {
     /// An upper bound for the number of stranded messages.
     fn stranded(&self, now_ms: u64) -> usize {
         let waiting = self.returned.waiting().len();
-        // Nobody is asked about the messages that a hung member may read, so refusals do not show them.
-        if waiting == 0
-            || !self.rights.is_empty() && self.members.iter().any(|one| hangs(one, now_ms))
-        {
-            return waiting;
+        if waiting == 0 {
+            return 0;
         }
         let working = self
             .members
             .iter()
             .filter(|one| one.node.is_some() && !hangs(one, now_ms));
+        // Nobody is asked about the messages that only a hung member may read, so refusals do not show them.
+        let mut hung = self
+            .members
+            .iter()
+            .filter(|one| !self.rights.is_empty() && hangs(one, now_ms));
+        if hung.any(|one| {
+            !working
+                .clone()
+                .any(|other| self.rights.covers(other.terms.rights, one.terms.rights))
+        }) {
+            return waiting;
+        }
         let refused = working.map(|one| self.returned.refusal_count(&one.client));
         refused.min().unwrap_or(0).min(waiting)
     }

@@ -2,6 +2,7 @@
 //! members have changed. The member then loads the chunk, and may pass the new chunks that are made of it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use flotte_proto::ShareStrategy;
 use flotte_proto::chunk_refuser::Extent;
@@ -81,19 +82,22 @@ impl Share {
         };
         // If no member may read a chunk, all must be asked, so that it is dropped.
         reads_none(member) && !self.members.iter().all(reads_none)
-            || readers.lineup != 0
-                && !readers.owners.contains(&member.client)
-                && readers.lineup == self.lineup()
+            || !readers.lineups.is_empty()
+                && readers
+                    .lineups
+                    .binary_search(&self.lineup(at, &readers.owners))
+                    .is_ok()
             || self.prefers_others(at, one)
     }
 
-    /// A hash of all that chooses the member of a message, besides refusals. 0 if messages wait for no particular member.
-    pub fn lineup(&self) -> u64 {
-        if !self.has_affinity() {
-            return 0;
-        }
-        let connected = self.members.iter().filter(|one| one.node.is_some());
-        connected.fold(self.strategy as u64, |hash, one| {
+    /// A hash of all that decides between a member and these sorted owners, besides refusals.
+    pub fn lineup(&self, at: usize, owners: &[Arc<[u8]>]) -> u64 {
+        let client = &self.members[at].client;
+        let rivals = self.members.iter().filter(|one| {
+            one.node.is_some()
+                && (one.client == *client || owners.binary_search(&one.client).is_ok())
+        });
+        rivals.fold(self.strategy as u64, |hash, one| {
             XxHash3_64::oneshot_with_seed(hash ^ one.terms.rights, &one.client)
                 .rotate_left(one.is_stalled.into())
         })

@@ -20,7 +20,7 @@ pub(super) struct Returned {
     /// A member has refused all waiting messages below this number. It only shortens the search, so snapshots omit it.
     refused_below: BTreeMap<Client, u64>,
     /// Set while messages wait for particular members.
-    tracks: Option<Tracks>,
+    pub tracks: Option<Tracks>,
 }
 
 impl Returned {
@@ -61,10 +61,6 @@ impl Returned {
             member_of,
         );
         tracks
-    }
-
-    pub fn handle_new_rights(&mut self) {
-        self.tracks = None;
     }
 
     /// Notes that members have joined, left or changed places.

@@ -103,8 +103,8 @@ impl Rights {
 
     fn admits(&self, message: &Stored, qos: u8) -> bool {
         let topic = str::from_utf8(message.topic()).unwrap_or_default();
-        let max = QoS::try_from(qos.min(self.terms.qos as u8)).unwrap_or(QoS::AtMostOnce);
-        let Some(qos) = self
+        let max = QoS::try_from(self.terms.qos as u8).unwrap_or(QoS::AtMostOnce);
+        let Some(allowed) = self
             .topics
             .as_ref()
             .map_or(Some(max), |rules| rules.received_qos(topic, max))
@@ -118,6 +118,7 @@ impl Rights {
             .as_ref()
             .filter(|limit| message.held_bytes() > limit.bytes.into());
         limit.is_none_or(|limit| {
+            let qos = QoS::try_from(qos).map_or(allowed, |qos| qos.min(allowed));
             let called = topic.strip_prefix(&limit.mountpoint);
             let bytes =
                 called.and_then(|topic| message.packet_bytes(topic, qos, limit.subscription_id));
@@ -134,8 +135,28 @@ impl Share {
                 self.recall(other);
             }
         }
-        if self.rights.insert(join.rights, &join.read_rights) {
-            self.returned.handle_new_rights();
+        if self.rights.insert(join.rights, &join.read_rights)
+            && let Some(tracks) = &mut self.returned.tracks
+        {
+            tracks.handle_new_rights(join.rights, &self.rights, &self.queue);
+        }
+    }
+
+    /// Like [`KnownRights::excluding`], but faster for a message that has a track.
+    pub fn excluding(&self, sequence: u64) -> Vec<u64> {
+        let tracks = self
+            .returned
+            .tracks
+            .as_ref()
+            .filter(|_| !self.rights.is_empty());
+        match tracks.and_then(|tracks| tracks.key_of(sequence)) {
+            Some(key) => key
+                .excluding
+                .iter()
+                .copied()
+                .filter(|hash| self.rights.contains(*hash))
+                .collect(),
+            None => self.rights.excluding(&self.queue, sequence),
         }
     }
 

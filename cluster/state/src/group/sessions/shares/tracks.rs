@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::gaps::renumber_set;
+use super::rights::KnownRights;
+use crate::group::sessions::queue::Queue;
 
 /// What decides the member of a message.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,7 +15,7 @@ pub(super) struct TrackKey {
     pub slot: u32,
     /// The members that have refused the message.
     pub refusers: Vec<Arc<[u8]>>,
-    /// The sorted hashes of the rights that exclude it.
+    /// The sorted hashes of the rights that exclude it. Some may be of former members.
     pub excluding: Vec<u64>,
 }
 
@@ -31,7 +33,7 @@ pub(super) struct Tracks {
     is_stale: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Track {
     member: Option<usize>,
     messages: BTreeSet<u64>,
@@ -78,6 +80,42 @@ impl Tracks {
     /// Notes that members have joined, left or changed places.
     pub fn handle_members_changed(&mut self) {
         self.is_stale = true;
+    }
+
+    /// Adds new rights to the keys of the messages that they exclude, and removes those that are no longer known.
+    pub fn handle_new_rights(&mut self, hash: u64, rights: &KnownRights, queue: &Queue) {
+        for (old, track) in std::mem::take(&mut self.tracks) {
+            let (excluded, admitted): (Vec<u64>, Vec<u64>) = track
+                .messages
+                .iter()
+                .partition(|one| rights.excludes(hash, queue, **one));
+            for (messages, added) in [(excluded, Some(hash)), (admitted, None)]
+                .into_iter()
+                .filter(|(all, _)| !all.is_empty())
+            {
+                let kept = old
+                    .excluding
+                    .iter()
+                    .copied()
+                    .filter(|one| *one != hash && rights.contains(*one));
+                let mut key = TrackKey {
+                    slot: old.slot,
+                    refusers: old.refusers.clone(),
+                    excluding: kept.chain(added).collect(),
+                };
+                key.excluding.sort_unstable();
+                let entry = self.tracks.entry(Arc::new(key));
+                self.keys
+                    .extend(messages.iter().map(|one| (*one, Arc::clone(entry.key()))));
+                entry.or_default().messages.extend(messages);
+            }
+        }
+        self.is_stale = true;
+    }
+
+    /// `None` if the message has no track yet.
+    pub fn key_of(&self, sequence: u64) -> Option<&TrackKey> {
+        self.keys.get(&sequence).map(Arc::as_ref)
     }
 
     /// Brings the index up to date. Call it before `first_for`.

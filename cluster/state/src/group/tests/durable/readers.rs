@@ -97,6 +97,23 @@ fn a_reader_that_returns_waits_for_no_refusal() {
 }
 
 #[test]
+fn a_partial_reader_passes_the_chunks_of_another_member_when_a_third_one_leaves() {
+    let mut team = granted(&[15, 1, 0], ShareStrategy::WaitByTopic, 7);
+    for _ in 0..100 {
+        team.publish(4, None);
+        team.work(1, 1);
+    }
+    let queue = |team: &Team| team.rig.state.backlog().chunks.copies;
+    assert!(queue(&team) > 200);
+    // A chunk that is loaded now stays in memory.
+    team.rig.spill.as_mut().unwrap().chunk_copies = 0;
+    let before = queue(&team);
+    team.go(2, false);
+    team.sweep();
+    assert_eq!(queue(&team), before);
+}
+
+#[test]
 fn only_refusals_drop_a_job_that_nobody_may_read() {
     for strategy in &STRATEGIES[1..] {
         let mut team = granted(&[0, 0], *strategy, 1);
