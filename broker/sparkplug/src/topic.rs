@@ -102,7 +102,7 @@ pub fn is_stored_death(topic: &[u8]) -> bool {
 }
 
 /// The topic on which a certificate was published. Returns `None` for any other topic. Any root counts, because another node
-/// may have a mountpoint that this one lacks.
+/// may have a mountpoint that this one lacks. Shared queues must agree: see `cluster/users/src/topic_rules.rs`.
 pub fn original_topic(topic: &TopicName) -> Option<TopicName> {
     let (root, original) = split_at_levels(topic.as_str(), CERTIFICATES)?;
     let is_sparkplug = original.split('/').next() == Some(NAMESPACE);

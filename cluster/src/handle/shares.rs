@@ -76,6 +76,8 @@ struct MemberLanes {
     /// The member has joined, so it must propose a LeaveShare at the end. Joins and leaves are proposed under this lock, so that no
     /// lane gets the join after the leave.
     leaves: Mutex<bool>,
+    /// How often the member's rights have changed. It is written and read under `leaves`.
+    rights_version: AtomicU32,
     /// How many lanes the next read passes over at first. So no lane starves while the member's node reads only a little.
     turn: AtomicUsize,
 }
@@ -126,6 +128,12 @@ impl ShareMembership {
     /// Tells whether all replicas know [`Fate::Refused`] and [`Fate::Accepted`].
     pub fn may_refuse(&self) -> bool {
         self.node.meta.read().feature_level() >= FeatureLevel::SHARE_REFUSALS
+    }
+
+    /// Call it before the lanes give back their jobs for new rights. A lane that is not known yet then gets no credit for older ones.
+    pub fn note_rights(&self, version: u32) {
+        let _leaves = self.lanes.leaves.lock();
+        self.lanes.rights_version.store(version, Ordering::Relaxed);
     }
 
     /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
@@ -407,7 +415,11 @@ impl MemberLanes {
                 groups.map(|group| self.home.sibling(group)).collect(),
             )
         });
-        let join = join_of_lanes(join, lane);
+        let mut join = join_of_lanes(join, lane);
+        if rights_version < self.rights_version.load(Ordering::Relaxed) {
+            // The next join could come before the give-back, and later jobs would pass those of this one.
+            join.credit = join.credit.map(|_| 0);
+        }
         let replies = others.iter().map(|other| {
             let (done, reply) = oneshot::channel();
             other.join(join.clone(), rights_version, move |reply| {
@@ -474,6 +486,7 @@ impl Cluster {
                 home: Arc::new(home),
                 others: OnceLock::new(),
                 leaves: Mutex::new(false),
+                rights_version: AtomicU32::new(0),
                 turn: AtomicUsize::new(0),
             }),
             former: OnceLock::new(),

@@ -1,5 +1,5 @@
-//! The users and roles of a cluster, as a part of the meta group's state. A pure function of commands. Hashes and rules are only
-//! text here, so a version that reads more of them still applies the same log.
+//! The users and roles of a cluster, as a part of the meta group's state. A pure function of commands. Their hashes and rules are
+//! only text here, so a version that reads more of them still applies the same log. `topic_rules` serves the shared queues.
 
 mod changes;
 pub mod check;

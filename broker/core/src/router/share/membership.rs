@@ -85,6 +85,7 @@ impl Member {
         if is_new {
             self.told_rights = self.rights.hash;
             self.terms.rights_version += 1;
+            self.consumer.member.note_rights(self.terms.rights_version);
             self.update(intake);
         }
     }

@@ -17,7 +17,7 @@ impl Share {
                 .queue
                 .parked()
                 .iter()
-                .take_while(|one| self.may_pass(at, one));
+                .take_while(|one| self.passes(one)(&at));
             assert_eq!(member.passed_chunks, passed.count());
             assert!(member.node.is_some() || member.terms.is_durable && member.load() == 0);
             for (_, given, _) in member.given(0) {

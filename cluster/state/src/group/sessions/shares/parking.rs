@@ -123,9 +123,8 @@ impl Share {
         let is_paused = self.has_affinity() && !self.may_load(rule, now_ms);
         let is_slow = |one: &Member| is_full(one) && !one.is_stalled && !hangs(one, now_ms);
         let is_held = |place: usize| {
-            (0..self.members.len()).any(|at| {
-                is_slow(&self.members[at]) && !self.may_pass(at, &self.queue.parked()[place])
-            })
+            let passes = self.passes(&self.queue.parked()[place]);
+            (0..self.members.len()).any(|at| is_slow(&self.members[at]) && !passes(&at))
         };
         let open = self.members.iter().filter(|one| one.has_capacity());
         let reached = open.filter_map(|one| {

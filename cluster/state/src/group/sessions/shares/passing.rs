@@ -24,15 +24,14 @@ impl Share {
     }
 
     pub fn handle_chunk_parked(&mut self, place: usize) {
-        for at in 0..self.members.len() {
-            let passed = self.members[at].passed_chunks;
-            if passed >= place {
-                self.members[at].passed_chunks = if self.may_pass(at, &self.queue.parked()[place]) {
-                    passed + 1
-                } else {
-                    place
-                };
-            }
+        let beyond = (0..self.members.len()).filter(|at| self.members[*at].passed_chunks >= place);
+        let (passing, stopped): (Vec<usize>, Vec<usize>) =
+            beyond.partition(self.passes(&self.queue.parked()[place]));
+        for at in passing {
+            self.members[at].passed_chunks += 1;
+        }
+        for at in stopped {
+            self.members[at].passed_chunks = place;
         }
     }
 
@@ -56,7 +55,7 @@ impl Share {
                 .or_default()
                 .merge(&Slots::of(one))
             {
-                moving.retain(|at| self.may_pass(*at, one));
+                moving.retain(self.passes(one));
             }
             if moving.is_empty() {
                 return;
@@ -67,13 +66,11 @@ impl Share {
         }
     }
 
-    pub fn may_pass(&self, at: usize, one: &ParkedChunk) -> bool {
-        let (member, readers) = (&self.members[at], &one.readers);
+    /// Returns a test of whether the member at a place may pass this chunk.
+    pub fn passes(&self, one: &ParkedChunk) -> impl Fn(&usize) -> bool {
+        let readers = &one.readers;
         let has_refused = |member: &Member| one.refused_by(&member.client) == Extent::All;
-        if member.node.is_none() || has_refused(member) {
-            return member.node.is_some();
-        }
-        let reads_none = |member: &Member| {
+        let reads_none = move |member: &Member| {
             readers
                 .excluding
                 .binary_search(&member.terms.rights)
@@ -81,13 +78,20 @@ impl Share {
                 || has_refused(member)
         };
         // If no member may read a chunk, all must be asked, so that it is dropped.
-        reads_none(member) && !self.members.iter().all(reads_none)
-            || !readers.lineups.is_empty()
-                && readers
-                    .lineups
-                    .binary_search(&self.lineup(at, &readers.owners))
-                    .is_ok()
-            || self.prefers_others(at, one)
+        let has_reader = !self.members.iter().all(reads_none);
+        move |&at| {
+            let member = &self.members[at];
+            if member.node.is_none() || has_refused(member) {
+                return member.node.is_some();
+            }
+            has_reader && reads_none(member)
+                || !readers.lineups.is_empty()
+                    && readers
+                        .lineups
+                        .binary_search(&self.lineup(at, &readers.owners))
+                        .is_ok()
+                || self.prefers_others(at, one)
+        }
     }
 
     /// A hash of all that decides between a member and these sorted owners, besides refusals.

@@ -16,6 +16,9 @@ use super::share::Share;
 use crate::group::sessions::Stored;
 use crate::group::sessions::queue::Queue;
 
+/// The most encoded bytes of all known rights of a lane. They lie in one snapshot record, and their trees take about ten times as much.
+const RIGHTS_BYTES_MAX: usize = 4 << 20;
+
 /// The different rights of a share's members, by their hashes. A member whose hash is missing counts as a reader of all messages.
 #[derive(Debug, Default)]
 pub(super) struct KnownRights(BTreeMap<u64, Rights>);
@@ -29,9 +32,13 @@ struct Rights {
 }
 
 impl KnownRights {
-    /// Returns whether the rights are new.
+    /// Returns whether the rights were added. Those that do not fit stay unknown.
     pub fn insert(&mut self, hash: u64, encoded: &[u8]) -> bool {
-        if encoded.is_empty() || self.contains(hash) {
+        let sizes = self.0.values().map(|one| one.encoded.len());
+        if encoded.is_empty()
+            || self.contains(hash)
+            || sizes.sum::<usize>() + encoded.len() > RIGHTS_BYTES_MAX
+        {
             return false;
         }
         let Ok(mut terms) = ReadRights::decode(encoded) else {

@@ -1,5 +1,6 @@
 //! Takes its place from a member that holds up a shared subscription. That happens only while messages wait and another member is
-//! idle: after ten seconds without progress, or at once if the queue is half full. The member keeps the messages that it has.
+//! idle: after ten seconds without progress, or at once if the queue is half full and the idle member may take its messages. The member
+//! keeps the messages that it has.
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::ShareStrategy;
@@ -68,25 +69,53 @@ impl Share {
 
     /// The place of a member that has held up the others for too long.
     pub fn stalled(&self, now_ms: u64, is_urgent: bool) -> Option<usize> {
-        let is_idle = |member: &Member| member.has_capacity() && !member.is_stalled;
         let is_held_up =
             self.has_affinity() && self.has_waiting() && self.members.iter().any(is_idle);
         is_held_up.then_some(())?;
+        let replaceable = (is_urgent && !self.rights.is_empty()).then(|| self.replaceable());
         // A member that waits for stray moves must get those messages before later ones go elsewhere.
-        let is_pressed = |member: &Member| is_urgent && member.stray_moves.is_empty();
-        let mut members = self.members.iter();
+        let is_pressed = |at: usize| {
+            is_urgent
+                && self.members[at].stray_moves.is_empty()
+                && replaceable.is_none_or(|all| all.contains(&Some(at)))
+        };
+        let mut end = self.members.len();
         if self.strategy == ShareStrategy::WaitSticky && self.rights.is_empty() {
-            let at = members.position(|one| one.node.is_some())?;
-            let is_due = is_pressed(&self.members[at]) || now_ms >= self.assigned_ms + STALL_MS;
+            let at = self.members.iter().position(|one| one.node.is_some())?;
+            let is_due = is_pressed(at) || now_ms >= self.assigned_ms + STALL_MS;
             return (is_due && is_full(&self.members[at])).then_some(at);
         } else if self.strategy == ShareStrategy::WaitSticky {
             // Each member may be the first reader of some messages. It holds up those behind it.
-            members = self.members[..self.members.iter().rposition(is_idle)?].iter();
+            end = self.members.iter().rposition(is_idle)?;
         }
-        members.position(|one| {
-            (is_pressed(one) || hangs(one, now_ms)) && is_full(one) && !one.is_stalled
+        (0..end).find(|at| {
+            let one = &self.members[*at];
+            (is_pressed(*at) || hangs(one, now_ms)) && is_full(one) && !one.is_stalled
         })
     }
+
+    /// The members of the newest waiting message and of the next unsent one, each if an idle member may read that message. A search of
+    /// all messages would be too slow, and these two change as the queue grows.
+    fn replaceable(&self) -> [Option<usize>; 2] {
+        let unsent = Some(self.queue.sent_end()).filter(|next| *next < self.queue.head_end());
+        [self.returned.waiting().last().copied(), unsent].map(|sequence| {
+            let sequence = sequence?;
+            let excluding = self.excluding(sequence);
+            let may_read = |one: &Member| {
+                excluding.binary_search(&one.terms.rights).is_err()
+                    && !self.returned.is_refused_by(sequence, &one.client)
+            };
+            self.members
+                .iter()
+                .any(|one| is_idle(one) && may_read(one))
+                .then_some(())?;
+            self.member_among(sequence, excluding)
+        })
+    }
+}
+
+fn is_idle(member: &Member) -> bool {
+    member.has_capacity() && !member.is_stalled
 }
 
 pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {

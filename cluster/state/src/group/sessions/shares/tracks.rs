@@ -1,5 +1,5 @@
 //! An index that tells which waiting message is next for a member. Messages that always go to the same member form a *track*. So
-//! a join or leave takes time in proportion to the tracks, however many messages wait. Snapshots omit the index.
+//! a join or leave takes time in proportion to the tracks. Only new rights visit the waiting messages. Snapshots omit the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use flotte_proto::ShareStrategy;
+use flotte_proto::{QueueLimits, ShareStrategy};
 use proptest::prelude::*;
+use prost::Message as _;
 
 use super::chunks::{number_of, roomy, spilling};
-use super::team::{STRATEGIES, Team};
+use super::team::{PUBLISHERS, STRATEGIES, Team};
 
 fn team(members: usize, strategy: ShareStrategy, publishers: u32) -> Team {
     let mut team = Team {
@@ -135,6 +136,66 @@ fn with_sticky_a_hung_reader_loses_its_place_while_another_one_works() {
         while team.work(0, 1) || team.work(2, 1) {}
     }
     assert_eq!((team.done[0].len(), team.done[2].len()), (10, 27));
+}
+
+/// What each member has done soon after 120 jobs of two classes came.
+fn first_jobs(
+    grants: &[u8],
+    strategy: ShareStrategy,
+    publishers: u32,
+    limits: QueueLimits,
+) -> Vec<Vec<u32>> {
+    let mut team = Team {
+        limits,
+        class_of: |job| job % 2,
+        ..granted(grants, strategy, publishers)
+    };
+    (0..grants.len()).for_each(|member| team.join(member));
+    team.publish(120, None);
+    for member in (0..grants.len()).cycle().take(2 * grants.len()) {
+        team.work(member, 1);
+    }
+    team.done
+}
+
+#[test]
+fn in_a_half_full_queue_only_an_idle_reader_takes_the_place_of_a_busy_member() {
+    let tight = QueueLimits {
+        messages: 200,
+        ..roomy()
+    };
+    for &strategy in &STRATEGIES[1..] {
+        let beside_a_stranger = |limits| first_jobs(&[1, 4, 3], strategy, PUBLISHERS, limits);
+        assert_eq!(
+            beside_a_stranger(tight),
+            beside_a_stranger(roomy()),
+            "{strategy:?}"
+        );
+
+        let workers = |limits| {
+            first_jobs(&[3, 7], strategy, 1, limits)
+                .iter()
+                .filter(|done| !done.is_empty())
+                .count()
+        };
+        assert_eq!((workers(roomy()), workers(tight)), (1, 2), "{strategy:?}");
+    }
+}
+
+#[test]
+fn members_whose_rights_do_not_fit_are_asked() {
+    let mut team = Team {
+        grants: vec![0, 3, 5, 6, 7, 8],
+        padding: 1_000_000,
+        ..team(6, ShareStrategy::WaitSticky, 1)
+    };
+    (0..6).for_each(|member| team.come(member));
+    let records = team.rig.state.records().unwrap();
+    assert!(records.iter().all(|one| one.encoded_len() < 4 << 20));
+    team.publish(40, None);
+    while (0..6).any(|member| team.work(member, 1)) {}
+    assert_eq!(team.done[5], Vec::from_iter((3..40).step_by(4)));
+    assert_eq!(team.done.concat().len(), 40);
 }
 
 proptest! {

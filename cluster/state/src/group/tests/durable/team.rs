@@ -31,6 +31,8 @@ pub struct Team {
     pub rights: u64,
     /// If set, a bit for each class of jobs that a member may read. Its joins tell that to the queue.
     pub grants: Vec<u8>,
+    /// The length of a rule in each grant that matches no job.
+    pub padding: usize,
     /// It is the first level of a job's topic.
     pub class_of: fn(u32) -> u32,
 }
@@ -49,6 +51,7 @@ impl Team {
             publishers: 0,
             rights: 0,
             grants: Vec::new(),
+            padding: 0,
             class_of: |job| job % 4,
         };
         for member in 0..members {
@@ -110,8 +113,12 @@ impl Team {
                 qos_bits: 7,
                 allows: grant & (1 << class) != 0,
             });
+            let padding = TopicRule {
+                filter: "x".repeat(self.padding),
+                ..TopicRule::default()
+            };
             let topics = Some(TopicRules {
-                rules: rules.collect(),
+                rules: rules.chain([padding]).collect(),
                 maps_certificates: false,
             });
             join.read_rights = ReadRights {
