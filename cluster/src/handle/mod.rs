@@ -11,6 +11,7 @@ mod early_acks;
 mod enqueuing;
 mod lanes;
 mod logins;
+mod member_lanes;
 mod membership;
 mod operators;
 mod ordered_topics;

@@ -1,30 +1,29 @@
 //! Access to the replicated queue of a shared subscription from a member's node. The member joins in the queue's home group, and
 //! then in all other lanes that the reply names.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{QueueWatcher, QueuedCopy};
 use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::clients::acks::{Confirm, QueueKey};
 use flotte_cluster_steps::clients::intake::Report;
 use flotte_cluster_steps::clients::member::{
-    ShareTerms, has_routed_member, is_urgent, join_of_lanes, withdrawal_of_lanes,
+    ShareTerms, has_routed_member, is_urgent, withdrawal_of_lanes,
 };
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
-use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare, ReadRights, ShareLane};
+use flotte_proto::{Fate, JoinShareReply, LeaveShare, ReadRights};
 use futures::future::{BoxFuture, try_join_all};
-use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::Cluster;
+use super::member_lanes::MemberLanes;
 use super::share_lane::{LaneId, MemberLane};
 use super::subscribed::route;
 use crate::runtime::{Due, Incarnation, Node};
@@ -38,7 +37,7 @@ static NEXT_FORMER: AtomicU64 = AtomicU64::new(0);
 /// What a member may read, as its join tells it.
 #[derive(Debug, Default)]
 pub struct JoinRights {
-    /// `rights` and `read_rights` of [`JoinShare`].
+    /// `rights` and `read_rights` of [`flotte_proto::JoinShare`].
     pub hash: u64,
     pub encoded: Bytes,
     /// How often the rights of this connection have changed.
@@ -66,20 +65,6 @@ pub struct ShareMembership {
     window: AtomicU32,
     /// Something urgent waits for [`ShareMembership::flush`].
     is_hurried: AtomicBool,
-}
-
-/// The part of a membership that the reply of the home group changes.
-struct MemberLanes {
-    home: Arc<MemberLane>,
-    /// The number of the queue's lanes, and the lanes outside the home group.
-    others: OnceLock<(u32, Vec<Arc<MemberLane>>)>,
-    /// The member has joined, so it must propose a LeaveShare at the end. Joins and leaves are proposed under this lock, so that no
-    /// lane gets the join after the leave.
-    leaves: Mutex<bool>,
-    /// How often the member's rights have changed. It is written and read under `leaves`.
-    rights_version: AtomicU32,
-    /// How many lanes the next read passes over at first. So no lane starves while the member's node reads only a little.
-    turn: AtomicUsize,
 }
 
 impl std::fmt::Debug for ShareMembership {
@@ -132,8 +117,7 @@ impl ShareMembership {
 
     /// Call it before the lanes give back their jobs for new rights. A lane that is not known yet then gets no credit for older ones.
     pub fn note_rights(&self, version: u32) {
-        let _leaves = self.lanes.leaves.lock();
-        self.lanes.rights_version.store(version, Ordering::Relaxed);
+        self.lanes.note_rights(version);
     }
 
     /// Joins the shared subscription, or updates the terms. Resolves to the meta index that all nodes must apply before SUBACK.
@@ -379,58 +363,6 @@ impl Drop for ShareMembership {
     }
 }
 
-impl MemberLanes {
-    fn all(&self) -> impl Iterator<Item = &MemberLane> {
-        let others = self.others.get().into_iter().flat_map(|(_, lanes)| lanes);
-        std::iter::once(&self.home).chain(others).map(Arc::as_ref)
-    }
-
-    fn of(&self, group: GroupId) -> Option<&MemberLane> {
-        self.all().find(|lane| lane.group == group)
-    }
-
-    /// Repeats a join in the other lanes, after the home group has named its `lane`. Returns `None` if the member has left.
-    fn join_others(
-        &self,
-        join: JoinShare,
-        rights_version: u32,
-        lane: Option<ShareLane>,
-    ) -> Option<Vec<oneshot::Receiver<JoinShareReply>>> {
-        let leaves = self.leaves.lock();
-        if !*leaves {
-            return None;
-        }
-        let count = lane.map_or(0, |lane| lane.count);
-        let Some(lane) = lane else {
-            return Some(Vec::new());
-        };
-        let (_, others) = self.others.get_or_init(|| {
-            let groups = Lanes {
-                home: self.home.group,
-                count,
-            }
-            .others();
-            (
-                count,
-                groups.map(|group| self.home.sibling(group)).collect(),
-            )
-        });
-        let mut join = join_of_lanes(join, lane);
-        if rights_version < self.rights_version.load(Ordering::Relaxed) {
-            // The next join could come before the give-back, and later jobs would pass those of this one.
-            join.credit = join.credit.map(|_| 0);
-        }
-        let replies = others.iter().map(|other| {
-            let (done, reply) = oneshot::channel();
-            other.join(join.clone(), rights_version, move |reply| {
-                let _ = done.send(reply);
-            });
-            reply
-        });
-        Some(replies.collect())
-    }
-}
-
 /// Returns a meta index from which on no route leads to the lanes of a queue that has ended.
 async fn without_queue(
     node: &Node,
@@ -482,13 +414,7 @@ impl Cluster {
             incarnation,
             filter: filter.clone(),
             key,
-            lanes: Arc::new(MemberLanes {
-                home: Arc::new(home),
-                others: OnceLock::new(),
-                leaves: Mutex::new(false),
-                rights_version: AtomicU32::new(0),
-                turn: AtomicUsize::new(0),
-            }),
+            lanes: Arc::new(MemberLanes::new(home)),
             former: OnceLock::new(),
             is_last: AtomicBool::new(false),
             window: AtomicU32::new(0),
