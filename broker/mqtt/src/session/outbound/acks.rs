@@ -125,7 +125,7 @@ impl Outbound {
         };
         let mut tally = self.poll_send(now_ms, dst);
         match self.stores(range) {
-            true => self.settle(sequence, Settled::Delivered),
+            true => self.complete_stored(sequence),
             false => tally.delivered += 1,
         }
         Acked {

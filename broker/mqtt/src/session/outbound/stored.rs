@@ -2,6 +2,8 @@
 //! outcomes are reported back to the cluster. The session's other copies (shared deliveries and retained messages) end with the
 //! connection and use a separate packet id range.
 
+use std::collections::BTreeMap;
+
 use bytes::BytesMut;
 
 use super::Outbound;
@@ -31,6 +33,8 @@ const SMALL_BYTES: usize = 2 << 10;
 pub(super) struct StoredHalf {
     /// Outcomes not yet reported to the cluster, unordered.
     settled: Vec<(u64, Settled)>,
+    /// The outcomes of the QoS 2 copies that are released instead of being sent again. The window bounds them.
+    withheld: BTreeMap<u64, Settled>,
     /// The number of copies enqueued but not sent.
     pub(super) waiting: usize,
     /// One past the last sequence enqueued.
@@ -154,7 +158,7 @@ impl Outbound {
     }
 
     /// Enqueues the next stored copy, in sequence order. The cluster has already applied the session's limits. If `void` is set,
-    /// the copy is not sent but settled with that outcome. A void QoS 2 copy that may have been sent before is released instead.
+    /// the copy is not sent but settled with that outcome. A void QoS 2 copy that may have been sent before is released first.
     pub fn enqueue_stored(
         &mut self,
         sequence: u64,
@@ -185,9 +189,21 @@ impl Outbound {
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Received);
             self.settle(sequence, Settled::Received);
+            if let Some(stored) = &mut self.stored {
+                stored.withheld.insert(sequence, settled);
+            }
         } else {
             self.settle(sequence, settled);
         }
+    }
+
+    /// Settles a stored copy after the client's last acknowledgement. That does not prove that a withheld copy has arrived.
+    pub(super) fn complete_stored(&mut self, sequence: u64) {
+        let withheld = self
+            .stored
+            .as_mut()
+            .and_then(|stored| stored.withheld.remove(&sequence));
+        self.settle(sequence, withheld.unwrap_or(Settled::Delivered));
     }
 
     /// Returns the outcomes of stored copies since the last call.
@@ -491,6 +507,12 @@ mod tests {
         assert_eq!(bench.0.take_settled(), settled);
         bench.ack(|out, dst| out.handle_recorded(&[3], dst));
         assert_eq!(bench.written(), ["rel 4"]);
+        let id = PacketId::new(4).unwrap();
+        bench.ack(|out, dst| out.handle_pubcomp(id, 10, dst).unwrap().tally);
+        assert_eq!(
+            bench.0.take_settled(),
+            [(3, Settled::Dropped(DropReason::TooLarge))]
+        );
     }
 
     #[test]

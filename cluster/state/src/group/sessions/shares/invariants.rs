@@ -46,6 +46,8 @@ impl Share {
         let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
         let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());
         assert!(is_idle, "nothing waits while a member can take it");
-        assert!(self.returned.refused_by_all(self.members.len()).is_empty());
+        assert!(
+            !self.may_drop_refused() || self.returned.refused_by_all(self.members.len()).is_empty()
+        );
     }
 }

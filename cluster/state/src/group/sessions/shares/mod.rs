@@ -446,11 +446,10 @@ impl Share {
         let member = &mut self.members[at];
         let keeps_rights = terms.rights != 0 && terms.rights == member.terms.rights;
         member.connect(join.epoch, node, terms);
-        if keeps_rights {
-            self.handle_members_changed();
-        } else {
-            self.forget_refusals(&join.client, context.counts);
+        if !keeps_rights {
+            self.forget_refusals(&join.client);
         }
+        self.drop_refused_by_all(context.counts);
         if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
             self.move_to_end(at);
         } else if is_new_connection {

@@ -225,19 +225,26 @@ impl Share {
         limits
     }
 
-    /// Forgets what a member has refused, because it has other rights or was removed. Drops what all members have then refused.
-    pub(super) fn forget_refusals(&mut self, client: &[u8], counts: &mut Counts) {
+    /// Forgets what a member has refused, because it has other rights or was removed.
+    pub(super) fn forget_refusals(&mut self, client: &[u8]) {
         self.returned.forget_member(client);
         self.queue.forget_refuser(client);
         self.forget_unused_rights();
-        for sequence in self.returned.refused_by_all(self.members.len()) {
-            self.done(sequence, Fate::Denied, counts);
-        }
-        for place in (0..self.queue.parked().len()).rev() {
-            let has_refused =
-                |one: &Member| self.queue.parked()[place].refused_by(&one.client) == Extent::All;
-            if !self.members.is_empty() && self.members.iter().all(has_refused) {
-                self.queue.drop_parked(place, Some(Fate::Denied), counts);
+    }
+
+    /// Call it after a member has joined or was removed. Drops what all members have refused.
+    pub(super) fn drop_refused_by_all(&mut self, counts: &mut Counts) {
+        if self.may_drop_refused() {
+            for sequence in self.returned.refused_by_all(self.members.len()) {
+                self.done(sequence, Fate::Denied, counts);
+            }
+            for place in (0..self.queue.parked().len()).rev() {
+                let has_refused = |one: &Member| {
+                    self.queue.parked()[place].refused_by(&one.client) == Extent::All
+                };
+                if self.members.iter().all(has_refused) {
+                    self.queue.drop_parked(place, Some(Fate::Denied), counts);
+                }
             }
         }
         self.handle_members_changed();

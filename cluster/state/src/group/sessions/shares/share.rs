@@ -321,9 +321,18 @@ impl Share {
     pub fn give_back(&mut self, sequence: u64, fate: Fate, counts: &mut Counts) {
         self.returned.insert(sequence);
         let has_refused = |member: &Member| self.returned.is_refused_by(sequence, &member.client);
-        if !self.members.is_empty() && self.members.iter().all(has_refused) {
+        if self.members.iter().all(has_refused) && self.may_drop_refused() {
             self.done(sequence, fate, counts);
         }
+    }
+
+    /// An offline member may return with other rights, so its refusals drop nothing. Below feature level 10, joins name no rights.
+    pub fn may_drop_refused(&self) -> bool {
+        !self.members.is_empty()
+            && self
+                .members
+                .iter()
+                .all(|one| one.node.is_some() || one.terms.rights == 0)
     }
 
     /// Handles the end of a member's connection or subscription. Its messages are released for other members, where allowed.
@@ -378,7 +387,8 @@ impl Share {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
         self.turn -= usize::from(self.turn > at);
-        self.forget_refusals(&former.client, counts);
+        self.forget_refusals(&former.client);
+        self.drop_refused_by_all(counts);
     }
 
     /// Finishes a move, whether the chosen member's session has taken the message or not.

@@ -128,6 +128,28 @@ fn only_refusals_drop_a_job_that_nobody_may_read() {
 }
 
 #[test]
+fn the_refusals_of_an_offline_member_drop_nothing_until_it_returns() {
+    for strategy in STRATEGIES {
+        for (new_grant, kept) in [(1, 100), (0, 0)] {
+            let mut team = Team {
+                class_of: |_| 0,
+                ..granted(&[1, 0], strategy, 1)
+            };
+            team.go(0, false);
+            team.publish(100, None);
+            team.work(1, usize::MAX);
+            team.go(1, false);
+            team.grants = vec![0, new_grant];
+            team.come(0);
+            team.work(0, usize::MAX);
+            team.rig.state = team.rig.restored();
+            assert_eq!(team.catch_up(), Vec::from_iter(0..kept), "{strategy:?}");
+            assert_eq!(team.rig.state.backlog().disk_bytes, 0);
+        }
+    }
+}
+
+#[test]
 fn with_sticky_a_hung_reader_loses_its_place_while_another_one_works() {
     let mut team = granted(&[1, 2, 15], ShareStrategy::WaitSticky, 1);
     for _ in 0..10 {
