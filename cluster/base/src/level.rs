@@ -111,6 +111,9 @@ impl FeatureLevel {
     /// Long queues keep most of their messages in chunks on disk.
     pub const CHUNKS: FeatureLevel = FeatureLevel(10);
 
+    /// A QoS 2 job that a session has never sent, and cannot send, goes back to its shared queue.
+    pub const UNSENT_JOBS: FeatureLevel = FeatureLevel(10);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -308,6 +308,7 @@ impl DurableSession {
                 subscription_ids,
                 replay: Some(step),
                 connected: false,
+                source: None,
             }),
             ..Enqueue::default()
         };

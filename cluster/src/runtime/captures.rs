@@ -58,8 +58,14 @@ impl Captures {
         let (all, watched) = (Arc::clone(&self.0), Arc::clone(&capture));
         spawn(async move {
             let used = || tokio::time::timeout(IDLE_MAX, watched.used.notified());
-            while used().await.is_ok() && all.lock().contains_key(&key) {}
-            all.lock().remove(&key);
+            // A backup that begins again puts another capture under the same key.
+            let is_listed = || {
+                all.lock()
+                    .get(&key)
+                    .is_some_and(|one| Arc::ptr_eq(one, &watched))
+            };
+            while used().await.is_ok() && is_listed() {}
+            all.lock().retain(|_, one| !Arc::ptr_eq(one, &watched));
             // Freeing many copies takes a while.
             tokio::task::spawn_blocking(move || drop(watched));
         });

@@ -2929,6 +2929,25 @@ pub struct Addressee {
     /// Enqueue only while that connection is open.
     #[prost(bool, tag = "20")]
     pub connected: bool,
+    /// Since level 10, with `connected`.
+    #[prost(message, optional, boxed, tag = "21")]
+    pub source: ::core::option::Option<::prost::alloc::boxed::Box<JobSource>>,
+}
+/// The shared queue that has moved a message into a session.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobSource {
+    /// `$share/NAME/FILTER`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    /// The group of the queue, or of its lane.
+    #[prost(uint32, tag = "2")]
+    pub group: u32,
+    /// The RETAIN flag of the publisher.
+    #[prost(bool, tag = "3")]
+    pub retain: bool,
+    /// Only in snapshots: the key under which the message goes back to that queue.
+    #[prost(uint64, tag = "4")]
+    pub key: u64,
 }
 /// Advances a replay to the topic of the message. Nothing changes if the replay is not at `after` or the queue is full.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3423,6 +3442,10 @@ pub struct MovedCopy {
     /// The session accepted the message. Otherwise another member must get it.
     #[prost(bool, tag = "2")]
     pub taken: bool,
+    /// Since level 10: the message went the other way, from a session of this group to its shared queue. `taken` is unset if that
+    /// queue has ended.
+    #[prost(bool, tag = "3")]
+    pub goes_back: bool,
 }
 /// Records that a previous home was asked to drop the client up to this epoch. Needed if no Close from that home confirmed it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3446,7 +3469,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67, 68"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -3505,6 +3528,9 @@ pub mod group_record {
         SinkLane(super::SinkLaneRecord),
         #[prost(message, tag = "68")]
         Chunk(super::ChunkRecord),
+        /// The copies that come next are jobs that go back to their shared queues. From level 10 on.
+        #[prost(bool, tag = "69")]
+        UnsentJobs(bool),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.
@@ -3899,6 +3925,9 @@ pub struct CopyRecord {
     /// A shared queue has assigned the message. From level 9 on.
     #[prost(bool, tag = "6")]
     pub assigned: bool,
+    /// From level 10 on.
+    #[prost(message, optional, tag = "7")]
+    pub source: ::core::option::Option<JobSource>,
 }
 /// Nested message and enum types in `CopyRecord`.
 pub mod copy_record {
@@ -5344,6 +5373,9 @@ pub struct BackupResponse {
     /// For PAGE: encoded BackupRecords; empty = no more.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub records: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// For SHARES: a job has come back from a session since WATCH. The copies may hold it twice.
+    #[prost(bool, tag = "3")]
+    pub job_came_back: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {

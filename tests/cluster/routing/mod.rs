@@ -15,4 +15,5 @@ mod share_reassignment;
 pub mod shared;
 mod stalled_members;
 mod topic_state;
+mod unsent_jobs;
 mod workers;

@@ -46,20 +46,24 @@ pub async fn serve_backup(node: &Node, request: BackupRequest) -> Result<BackupR
         Step::Sessions => {
             let capture = capture()?;
             catch_up(node, &capture.machine).await?;
-            return blocking(capture, copy_sessions).await;
+            let machine = Arc::clone(&capture.machine);
+            let copied = blocking(capture, copy_sessions).await?;
+            // These jobs are in no session. Their shared queues must have seen them before the next step.
+            until_enqueued(|| !machine.read().sessions().has_jobs_going_back()).await?;
+            return Ok(copied);
         }
         Step::Shares => {
             let capture = capture()?;
             catch_up(node, &capture.machine).await?;
             let groups = node.meta.read().settings().session_groups;
-            blocking(capture, move |machine, held| {
+            return blocking(capture, move |machine, held| {
                 let (frozen, _) = machine
                     .read()
                     .capture_sessions(&unbroken(held.watch.clone())?);
                 held.captured.extend(frozen.capture_dead_letters());
                 copy_shares(machine, held, request.arrived, groups)
             })
-            .await?;
+            .await;
         }
         Step::Page => return blocking(capture()?, next_page).await,
         Step::Keep => drop(capture()),
@@ -107,13 +111,19 @@ async fn watch(node: &Node, capture: Arc<Capture>) -> Result<(), String> {
     let begin =
         |machine: &GroupMachine, held: &mut Held| Ok(held.watch.insert(machine.watch()).clone());
     let (watch, began) = (blocking(capture, begin).await?, Instant::now());
-    while !machine.read().has_enqueued(&watch) {
+    until_enqueued(|| machine.read().has_enqueued(&watch)).await?;
+    while watch.awaits_release() && began.elapsed() < RELEASED_WITHIN {
+        sleep(AGAIN).await;
+    }
+    Ok(())
+}
+
+async fn until_enqueued(is_done: impl Fn() -> bool) -> Result<(), String> {
+    let began = Instant::now();
+    while !is_done() {
         if began.elapsed() > ENQUEUED_WITHIN {
             return Err("wills or QoS 2 messages have not reached their subscribers".into());
         }
-        sleep(AGAIN).await;
-    }
-    while watch.awaits_release() && began.elapsed() < RELEASED_WITHIN {
         sleep(AGAIN).await;
     }
     Ok(())
@@ -163,7 +173,7 @@ fn copy_shares(
     held: &mut Held,
     records: Vec<OutboxKeysRecord>,
     groups: u32,
-) -> Result<(), String> {
+) -> Result<BackupResponse, String> {
     let mut arrived = OutboxKeys::default();
     records.into_iter().for_each(|one| arrived.restore(one));
     let has_arrived = |client: &[u8], key| {
@@ -173,11 +183,14 @@ fn copy_shares(
     let state = machine.read();
     let watch = unbroken(held.watch.take())?;
     let shares = state.sessions().shares().capture(&watch);
-    let retained = state.retained().tree().clone();
+    let (retained, job_came_back) = (state.retained().tree().clone(), watch.job_came_back());
     drop(state);
     held.captured.extend(shares.capture(has_arrived));
     held.retained = retained.iter().cloned().collect();
-    Ok(())
+    Ok(BackupResponse {
+        job_came_back,
+        ..BackupResponse::default()
+    })
 }
 
 /// Call it under the lock of the state.

@@ -4,6 +4,8 @@
 //! 2. Each copies its sessions, and reports which moves from shared subscriptions they hold.
 //! 3. Each copies its shared subscriptions, with the messages that those moves do not cover, its dead letters and its retained messages.
 //!    Then those of the meta group are copied, and the users, sinks and bans.
+//!
+//! If a session gives a job back to its shared queue meanwhile, both copies may hold it. That is rare, so the rounds begin again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +39,8 @@ use crate::runtime::node::Node;
 const STEP_WITHIN: Duration = Duration::from_secs(50);
 /// The timeout of a step whose result does not matter.
 const NOTICE_WITHIN: Duration = Duration::from_secs(2);
+/// How often the rounds may begin.
+const ATTEMPTS_MAX: u32 = 10;
 /// Pieces of the file that wait for the reader.
 const PIECES: usize = 2;
 
@@ -117,10 +121,9 @@ impl Writer {
         }
     }
 
-    /// Runs the three rounds. Returns the users, the sinks and bans, and the retained messages.
-    async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
+    /// Runs the three rounds. Returns a group if they must be repeated for it.
+    async fn copy_groups(&self) -> Result<Option<GroupId>, Error> {
         let groups = || self.incarnation.groups();
-        self.check_no_restore().await?;
         try_join_all(groups().map(|group| self.watch(group))).await?;
         let sessions = groups().map(|group| self.ask(group, Step::Sessions, Vec::new()));
         let keys = try_join_all(sessions).await?;
@@ -135,7 +138,19 @@ impl Writer {
             });
             self.ask(from, Step::Shares, arrived.collect())
         });
-        try_join_all(shares).await?;
+        let mut answers = groups().zip(try_join_all(shares).await?);
+        Ok(answers.find_map(|(group, answer)| answer.job_came_back.then_some(group)))
+    }
+
+    /// Copies all groups. Returns the users, the sinks and bans, and the retained messages.
+    async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
+        self.check_no_restore().await?;
+        let mut attempts = 1..ATTEMPTS_MAX;
+        while let Some(group) = self.copy_groups().await? {
+            let why = "workers keep giving QoS 2 jobs back to its shared queues".to_owned();
+            attempts.next().ok_or(Error::Group { group, why })?;
+            self.notify_all(Step::End).await;
+        }
         self.check_no_restore().await?;
         let node = Arc::clone(&self.node);
         let copy = move || {

@@ -13,7 +13,7 @@ use flotte_cluster_base::task::spawn;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::{Absent, parse_filter};
 use flotte_cluster_steps::clients::member::has_routed_member;
-use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, ShareDuties};
+use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, Move, ShareDuties};
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
@@ -41,7 +41,7 @@ const MENDED_MAX: usize = 512;
 /// The leader's work in progress.
 struct InFlight {
     duties: ShareDuties,
-    /// Bounded by [`MOVES_MAX`].
+    /// Bounded by [`MOVES_MAX`] for each direction.
     answered: mpsc::Sender<MovedCopy>,
     /// The task that asks other nodes about members.
     asking: Option<JoinHandle<()>>,
@@ -50,7 +50,7 @@ struct InFlight {
 impl GroupLeader {
     pub async fn run_shares(self) {
         let mut look = tick::interval(LOOK_EVERY);
-        let (answered, mut answers) = mpsc::channel(MOVES_MAX);
+        let (answered, mut answers) = mpsc::channel(2 * MOVES_MAX);
         let mut in_flight = InFlight {
             duties: ShareDuties::default(),
             answered,
@@ -74,12 +74,11 @@ impl GroupLeader {
                 Some(first) = answers.recv() => {
                     let mut copies = vec![first];
                     copies.extend(std::iter::from_fn(|| answers.try_recv().ok()));
-                    let keys: Vec<u64> = copies.iter().map(|copy| copy.key).collect();
-                    let moved = self.incarnation.proposers.session(self.group, Command::Moved(Moved { copies }));
-                    reports.push(moved.map(|_| keys));
+                    let moved = self.incarnation.proposers.session(self.group, Command::Moved(Moved { copies: copies.clone() }));
+                    reports.push(moved.map(|_| copies));
                 }
-                Some(keys) = reports.next() => for key in keys {
-                    in_flight.duties.handle_reported(key);
+                Some(copies) = reports.next() => for copy in copies {
+                    in_flight.duties.handle_reported(copy);
                 },
                 Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
                 Some(_) = ending.next() => {}
@@ -97,29 +96,29 @@ impl GroupLeader {
         }
     }
 
-    /// Moves messages into sessions.
+    /// Moves messages into sessions, and back.
     fn move_next(&self, in_flight: &mut InFlight) {
         let now = self.replica.machine.time().now_ms();
         let next = {
             let state = self.replica.machine.read();
-            let all = state.sessions().shares();
-            in_flight.duties.poll_moves(self.group, all, now)
+            let group_of = |client: &[u8]| self.incarnation.group_of(client);
+            in_flight
+                .duties
+                .poll_moves(self.group, state.sessions(), now, group_of)
         };
-        for (key, command) in next {
-            let client = command
-                .to
-                .as_ref()
-                .map_or(Bytes::new(), |to| to.client.clone());
-            let (answered, group) = (
-                in_flight.answered.clone(),
-                self.incarnation.group_of(&client),
-            );
+        for Move {
+            report,
+            to,
+            command,
+        } in next
+        {
+            let answered = in_flight.answered.clone();
             let done = move |reply: EnqueueReply| {
-                let _ = answered.try_send(shares::outcome(key, &reply));
+                let _ = answered.try_send(shares::outcome(report, &reply));
             };
             // No backpressure is needed: only a few messages are in flight.
             let _ = self.incarnation.enqueuing.enqueue(
-                group,
+                to,
                 Message {
                     enqueue: command,
                     since: Instant::now(),

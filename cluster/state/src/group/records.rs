@@ -194,6 +194,7 @@ impl GroupState {
             R::Copies(record) => self.sessions.restore_copies(record, read)?,
             R::Chunk(record) => self.sessions.restore_chunk(record, read)?,
             R::Queue(record) => self.sessions.restore_share(record, read)?,
+            R::UnsentJobs(_) => read.begin_unsent_jobs(),
             R::Moves(record) => self.sessions.shares_mut().0.restore_moves(record)?,
         }
         Ok(())

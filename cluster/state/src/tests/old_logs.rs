@@ -64,7 +64,13 @@ impl Log {
                 let state = self.group.read();
                 let moves = state.sessions().shares().moving(GroupId(1), 0, 0);
                 Command::Moved(Moved {
-                    copies: moves.map(|(key, _)| MovedCopy { key, taken }).collect(),
+                    copies: moves
+                        .map(|(key, _)| MovedCopy {
+                            key,
+                            taken,
+                            goes_back: false,
+                        })
+                        .collect(),
                 })
             }
             (b's', Some(first)) => {

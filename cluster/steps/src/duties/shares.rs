@@ -1,18 +1,18 @@
-//! What a session group's leader decides about its shared subscriptions: which QoS 2 messages it moves into sessions, which
+//! What a session group's leader decides about its shared subscriptions: which QoS 2 messages it moves into sessions and back, which
 //! offline members it checks, and which routes it sets or withdraws.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::group::{Absent, GroupState, Shares, parse_filter};
+use flotte_cluster_state::group::{Absent, GroupState, Sessions, Shares, parse_filter};
 use flotte_cluster_state::meta::Routes;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Enqueue, EnqueueReply, GroupWants, MovedCopy, Wants};
 
 use crate::clients::commands::{group_route, set_group_route};
 
-/// The maximum number of messages in flight to sessions.
+/// The maximum number of messages in flight to sessions, and of those that go back.
 pub const MOVES_MAX: usize = 256;
 /// The maximum number of offline members per check.
 const ABSENT_MAX: usize = 10_000;
@@ -22,30 +22,49 @@ const ABSENT_MAX: usize = 10_000;
 pub struct ShareDuties {
     /// The keys of the moves in flight. Bounded by [`MOVES_MAX`].
     moving: BTreeSet<u64>,
+    /// The same for the jobs that go back.
+    going_back: BTreeSet<u64>,
     /// The position among the offline members at which the next check starts.
     looked_at: usize,
 }
 
+/// A QoS 2 message that goes into the session of a member, or back from a session to its queue.
+#[derive(Debug)]
+pub struct Move {
+    /// Report it with the [`outcome`].
+    pub report: MovedCopy,
+    pub to: GroupId,
+    pub command: Enqueue,
+}
+
 impl ShareDuties {
-    /// Returns the moves to begin, each with its key. Propose each to the group of its addressee, in order, and report the
-    /// [`outcome`] in a Moved command. A message that a previous leader already moved has the same key and is dropped.
+    /// Returns the moves to begin. Propose them in order, and report each [`outcome`] in a Moved command. A message that a previous
+    /// leader already moved has the same key and is dropped. `group_of` returns the group of a client.
     pub fn poll_moves(
         &mut self,
         group: GroupId,
-        shares: &Shares,
+        sessions: &Sessions,
         now_ms: u64,
-    ) -> Vec<(u64, Enqueue)> {
-        // Moves begin in the order of their keys.
-        let from = self.moving.last().map_or(0, |key| key + 1);
-        let new = shares.moving(group, from, now_ms);
-        let next: Vec<_> = new.take(MOVES_MAX - self.moving.len()).collect();
-        self.moving.extend(next.iter().map(|(key, _)| *key));
+        group_of: impl Fn(&[u8]) -> GroupId,
+    ) -> Vec<Move> {
+        let moving = sessions
+            .shares()
+            .moving(group, next_key(&self.moving), now_ms);
+        let moving = moving.filter_map(|(key, command)| {
+            Some((key, group_of(&command.to.as_ref()?.client), command))
+        });
+        let going_back = sessions.going_back(group, next_key(&self.going_back), now_ms);
+        let mut next = begin(&mut self.moving, moving, false);
+        next.extend(begin(&mut self.going_back, going_back, true));
         next
     }
 
-    /// The Moved command for this key is committed. The state lists a move until then, so an earlier call would begin it again.
-    pub fn handle_reported(&mut self, key: u64) {
-        self.moving.remove(&key);
+    /// The Moved command with this report is committed. The state lists a move until then, so an earlier call would begin it again.
+    pub fn handle_reported(&mut self, report: MovedCopy) {
+        match report.goes_back {
+            true => self.going_back.remove(&report.key),
+            false => self.moving.remove(&report.key),
+        };
     }
 
     /// Returns the next offline members to check with [`has_ended`].
@@ -60,10 +79,38 @@ impl ShareDuties {
     }
 }
 
-/// The outcome of a move, from the reply of the addressee's group.
-pub fn outcome(key: u64, reply: &EnqueueReply) -> MovedCopy {
+/// Moves begin in the order of their keys.
+fn next_key(in_flight: &BTreeSet<u64>) -> u64 {
+    in_flight.last().map_or(0, |key| key + 1)
+}
+
+fn begin(
+    in_flight: &mut BTreeSet<u64>,
+    due: impl Iterator<Item = (u64, GroupId, Enqueue)>,
+    goes_back: bool,
+) -> Vec<Move> {
+    let next = due
+        .take(MOVES_MAX - in_flight.len())
+        .map(|(key, to, command)| {
+            in_flight.insert(key);
+            let report = MovedCopy {
+                key,
+                taken: false,
+                goes_back,
+            };
+            Move {
+                report,
+                to,
+                command,
+            }
+        });
+    next.collect()
+}
+
+/// Completes the report of a move with the reply to its command.
+pub fn outcome(report: MovedCopy, reply: &EnqueueReply) -> MovedCopy {
     let taken = !reply.unmatched;
-    MovedCopy { key, taken }
+    MovedCopy { taken, ..report }
 }
 
 /// Tells whether an offline member has lost its subscription, according to a replica of the member's own group.

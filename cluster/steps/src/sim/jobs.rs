@@ -16,9 +16,14 @@ fn simulate(seed: u64, traced: bool) -> Outcome {
     ctx.job_clients.resize_with(CLIENTS, Client::default);
     ctx.oracle.jobs.is_on = true;
     ctx.oracle.jobs.has_lanes = seed % 2 == 1;
-    // Older feature levels keep neither the packet ids nor the topics of a member.
+    ctx.oracle.jobs.is_newest = seed % 4 < 2;
+    // Levels before lanes keep neither the packet ids nor the topics of a member.
+    let level = match ctx.oracle.jobs.is_newest {
+        true => FeatureLevel::KNOWN,
+        false => FeatureLevel::LANES,
+    };
     for machine in &mut ctx.machines {
-        machine.level = FeatureLevel::LANES.number();
+        machine.level = level.number();
     }
     world.run()
 }

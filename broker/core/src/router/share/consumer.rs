@@ -205,6 +205,11 @@ impl Assigned {
         if output.is_too_large(delivery.borrowed(), now_ms()) && router.has_exact_queues() {
             return Err(Fate::TooLarge);
         }
+        let topic = delivery.message.topic.as_str();
+        let is_unmounted = (output.mountpoint()).is_some_and(|one| one.inside(topic).is_none());
+        if is_unmounted && member.may_refuse() {
+            return Err(Fate::Refused);
+        }
         if is_offer {
             Err(Fate::Accepted)
         } else {

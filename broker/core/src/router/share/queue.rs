@@ -80,8 +80,10 @@ impl Router {
                 subscription_id: id,
                 mountpoint: mountpoint.into(),
             });
+        let mountpoint = session.output().lock().mountpoint().cloned();
         let reader = Reader {
             packet_limit,
+            other_mountpoint: mountpoint.filter(|one| one.inside(filter.filter.as_str()).is_none()),
             qos: options.qos,
             is_bound,
         };

@@ -9,7 +9,7 @@ use flotte_cluster::handle::JoinRights;
 use flotte_cluster::wire::{PacketLimit, ReadRights};
 
 use flotte_mqtt::QoS;
-use flotte_mqtt::topic::TopicFilter;
+use flotte_mqtt::topic::{Mountpoint, TopicFilter};
 
 use crate::session::Session;
 
@@ -20,6 +20,8 @@ const ENCODED_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Clone)]
 pub(super) struct Reader {
     pub packet_limit: Option<PacketLimit>,
+    /// The mountpoint of the connection, if the subscription is not below it.
+    pub other_mountpoint: Option<Mountpoint>,
     pub qos: QoS,
     /// The strategy binds each job to a member.
     pub is_bound: bool,
@@ -49,12 +51,12 @@ impl Rights {
         let grant = rules
             .zip(subject.as_deref())
             .and_then(|(rules, who)| rules.partial_grant(who, filter, reader.qos));
+        let other_mountpoint = reader.other_mountpoint.as_ref().map(Mountpoint::as_str);
         // A queue counts more bytes for a job than its packet has.
-        let refused_bytes_min = grant
-            .as_ref()
-            .map_or(reader.packet_limit.as_ref().map(|one| one.bytes), |_| {
-                Some(0)
-            });
+        let refused_bytes_min = match grant.is_some() || other_mountpoint.is_some() {
+            true => Some(0),
+            false => reader.packet_limit.as_ref().map(|one| one.bytes),
+        };
         let checked_bytes_min = refused_bytes_min.filter(|_| reader.is_bound);
         let encoded = JoinRights::encode(&ReadRights {
             qos: reader.qos as u32,
@@ -62,7 +64,7 @@ impl Rights {
             packet_limit: reader.packet_limit.clone(),
         });
         let mut hasher = DefaultHasher::new();
-        (&encoded, reader.is_bound).hash(&mut hasher);
+        (&encoded, reader.is_bound, other_mountpoint).hash(&mut hasher);
         let is_sent = checked_bytes_min.is_some() && encoded.len() <= ENCODED_BYTES_MAX;
         Self {
             reader,

@@ -1,7 +1,7 @@
 //! What shared subscriptions need from the output of a member.
 
 use flotte_mqtt::session::{Borrowed, Delivery, Readiness, SharedCopy};
-use flotte_mqtt::topic::SubscriptionFilter;
+use flotte_mqtt::topic::{Mountpoint, SubscriptionFilter};
 
 use super::Output;
 use crate::router::Jobs;
@@ -89,6 +89,11 @@ impl Output {
     /// The copies in flight that are not from the session's own queue.
     pub fn secondary_inflight(&self) -> usize {
         self.outbound.secondary_inflight()
+    }
+
+    /// The mountpoint of the connection.
+    pub fn mountpoint(&self) -> Option<&Mountpoint> {
+        self.outbound.mountpoint()
     }
 
     /// Whether a copy exceeds the client's maximum packet size.

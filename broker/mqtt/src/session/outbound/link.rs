@@ -133,14 +133,14 @@ impl Link {
     }
 
     pub(super) fn packet_limit(&self) -> Option<(u32, &str)> {
-        let mountpoint = self
-            .topics
-            .as_ref()
-            .and_then(|topics| topics.mountpoint.as_ref());
         self.limits_packets().then_some((
             self.packet_bytes_max,
-            mountpoint.map_or("", Mountpoint::as_str),
+            self.mountpoint().map_or("", Mountpoint::as_str),
         ))
+    }
+
+    pub(super) fn mountpoint(&self) -> Option<&Mountpoint> {
+        self.topics.as_ref()?.mountpoint.as_ref()
     }
 
     /// Whether a PUBLISH may be written.

@@ -3,7 +3,7 @@
 use super::Outbound;
 use super::link::Flag;
 use crate::session::message::{Borrowed, Delivery, Readiness, SharedCopy};
-use crate::topic::SubscriptionFilter;
+use crate::topic::{Mountpoint, SubscriptionFilter};
 
 impl Outbound {
     /// Removes the shared copies that another member should get, in order: unsent copies and QoS 1 without PUBACK. `is_wanted`
@@ -48,6 +48,11 @@ impl Outbound {
     /// A number that grows whenever a shared QoS 1 or 2 copy is sent.
     pub fn shared_sent(&self) -> u64 {
         self.flight.secondary_progress().1
+    }
+
+    /// The mountpoint of the connection. A session keeps its subscriptions if it returns below another one.
+    pub fn mountpoint(&self) -> Option<&Mountpoint> {
+        self.link.as_ref()?.mountpoint()
     }
 
     /// Whether a copy exceeds the client's packet size. Another member may be able to receive it (section 3.1.2.11.4 of MQTT 5).

@@ -74,6 +74,10 @@ impl Sessions {
         self.watches.update(|notes| self.shares.note_moves(notes));
     }
 
+    pub(in crate::group) fn note_job_came_back(&mut self) {
+        self.watches.update(|notes| notes.job_came_back = true);
+    }
+
     /// Returns a point-in-time copy of the sessions of these clients.
     pub(in crate::group) fn capture(&self, clients: ClientMap, watch: &Watch) -> FrozenSessions {
         FrozenSessions {

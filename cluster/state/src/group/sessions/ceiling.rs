@@ -378,7 +378,7 @@ impl Sessions {
     pub(super) fn check_backlog(&self) {
         let sessions = self.all.iter().map(|session| &session.queue);
         let queues = sessions.chain(self.shares.candidates().map(|(_, one)| one.queue));
-        let queues = Vec::from_iter(queues);
+        let queues = Vec::from_iter(queues.chain([&self.unsent_jobs]));
         let copies = queues.iter().flat_map(|queue| queue.resident());
         let mut seen = std::collections::BTreeSet::new();
         let mut stored = super::message::StoredBytes::default();

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
-use flotte_proto::{DeviceOwner, Overflow, Publication, QueueLimits, ReplayStep, Replayed};
+use flotte_proto::{
+    DeviceOwner, JobSource, Overflow, Publication, QueueLimits, ReplayStep, Replayed,
+};
 use smallvec::SmallVec;
 
 use super::ceiling::Ceiling;
@@ -24,7 +26,7 @@ pub enum To<'a> {
     /// One session, with these subscription identifiers.
     One(SessionNo, &'a [u32]),
     /// The same for a message that a shared queue has assigned.
-    Member(SessionNo, &'a [u32]),
+    Member(SessionNo, &'a [u32], Option<&'a JobSource>),
 }
 
 /// The result of enqueuing a message.
@@ -106,7 +108,11 @@ impl Sessions {
             Some(Arc::clone(stored))
         };
         match to {
-            To::One(number, ids) | To::Member(number, ids) => {
+            To::One(number, ids) | To::Member(number, ids, _) => {
+                let source = match to {
+                    To::Member(.., source) if self.level >= FeatureLevel::UNSENT_JOBS => source,
+                    _ => None,
+                };
                 let copy = QueueEntry {
                     message: stored(&mut self.files),
                     qos: message.qos.min(2) as u8,
@@ -114,7 +120,7 @@ impl Sessions {
                     stage: Stage::Waiting,
                     is_assigned: matches!(to, To::Member(..))
                         && self.level >= FeatureLevel::FLOWING_QUEUES,
-                    ..QueueEntry::with_ids(ids)
+                    ..QueueEntry::with_ids(ids).with_source(source.cloned())
                 };
                 result.is_matched = true;
                 self.push(number.0, copy, ceiling, now_ms, &mut result);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use flotte_proto::JobSource;
 use smallvec::SmallVec;
 
 use super::message::Stored;
@@ -13,8 +14,7 @@ pub(super) struct QueueEntry {
     pub message: Option<Arc<Stored>>,
     /// The subscription identifier if there is exactly one, or else 0. An enum would make every copy a third larger.
     pub id: u32,
-    /// The identifiers if there are more. The second box keeps the pointer small.
-    pub many_ids: Option<Box<Box<[u32]>>>,
+    pub rare: Option<Box<Rare>>,
     pub qos: u8,
     pub retain: bool,
     pub stage: Stage,
@@ -23,20 +23,29 @@ pub(super) struct QueueEntry {
     pub is_assigned: bool,
 }
 
+/// What few copies have.
+#[derive(Debug, Clone)]
+pub(super) enum Rare {
+    /// More than one subscription identifier.
+    Ids(Box<[u32]>),
+    /// The queue of a job. A job has at most one identifier.
+    Source(JobSource),
+}
+
 const _: () = assert!(size_of::<QueueEntry>() <= 24);
 
 impl QueueEntry {
     /// A copy with these subscription identifiers. The caller sets the other fields.
     pub fn with_ids(ids: &[u32]) -> Self {
-        let (id, many_ids) = match ids {
+        let (id, rare) = match ids {
             [] => (0, None),
             [id @ 1..=u32::MAX] => (*id, None),
-            _ => (0, Some(Box::new(ids.into()))),
+            _ => (0, Some(Box::new(Rare::Ids(ids.into())))),
         };
         Self {
             message: None,
             id,
-            many_ids,
+            rare,
             qos: 0,
             retain: false,
             stage: Stage::Waiting,
@@ -45,10 +54,23 @@ impl QueueEntry {
     }
 
     pub fn ids(&self) -> &[u32] {
-        match &self.many_ids {
-            Some(ids) => ids,
-            None if self.id == 0 => &[],
-            None => std::slice::from_ref(&self.id),
+        match self.rare.as_deref() {
+            Some(Rare::Ids(ids)) => ids,
+            _ if self.id == 0 => &[],
+            _ => std::slice::from_ref(&self.id),
+        }
+    }
+
+    /// Names the shared queue that has moved this copy into a session.
+    pub fn with_source(mut self, source: Option<JobSource>) -> Self {
+        self.rare = self.rare.or(source.map(|one| Box::new(Rare::Source(one))));
+        self
+    }
+
+    pub fn source(&self) -> Option<&JobSource> {
+        match self.rare.as_deref()? {
+            Rare::Source(source) => Some(source),
+            Rare::Ids(_) => None,
         }
     }
 

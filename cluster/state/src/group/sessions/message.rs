@@ -188,6 +188,15 @@ impl Stored {
         self.publication_part(0..self.payload_bytes())
     }
 
+    /// Like `publication`, with the lifetime that is left at state time `now_ms`.
+    pub(super) fn publication_at(&self, now_ms: u64) -> io::Result<Publication> {
+        let left_ms = self.expires_at_ms.saturating_sub(now_ms).max(1);
+        Ok(Publication {
+            expiry_ms: (self.expires_at_ms != 0).then_some(left_ms),
+            ..self.publication()?
+        })
+    }
+
     pub fn payload_bytes(&self) -> usize {
         self.held_bytes() as usize - COPY_BYTES - self.trace_at()
     }

@@ -24,6 +24,7 @@ mod slots;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod unsent_jobs;
 mod watch;
 
 use std::sync::Arc;
@@ -55,6 +56,7 @@ pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;
 use subscriptions::{Entry, Subscriptions};
+pub use unsent_jobs::GOES_BACK;
 pub use watch::Watch;
 use watch::Watches;
 
@@ -68,6 +70,8 @@ pub struct Sessions {
     free: Vec<u32>,
     filters: Filters,
     shares: Shares,
+    /// See `unsent_jobs`. The windows of the members bound them, while their queues answer.
+    unsent_jobs: Queue,
     counts: Counts,
     sums: Sums,
     subscriptions: usize,
@@ -146,7 +150,7 @@ impl Sessions {
         self.paging.forget(number.0);
         self.sums.subtract(Sums::of(&session));
         self.subscriptions -= session.subscriptions.len();
-        session.queue.end_all(&mut self.counts);
+        self.end_queue(&session);
         let filters = session.subscriptions.iter().map(|(text, _)| text);
         let unwanted = filters.filter_map(|text| {
             let filter = ordinary(text)?;
@@ -256,14 +260,15 @@ impl Sessions {
         let session = session.filter(|session| session.since <= epoch)?;
         self.sums.subtract(Sums::of(session));
         let had_more = session.queue.sendable_end(&session.limits) < session.queue.end();
-        for run in runs {
-            session
-                .queue
-                .settle(run.first, run.count, run.fate(), &mut self.counts);
-        }
+        let jobs = Vec::from_iter(
+            runs.iter()
+                .flat_map(|run| session.settle(run, &mut self.counts)),
+        );
         self.sums.add(Sums::of(session));
         self.paging.note(number.0, session);
-        (had_more && session.is_connected).then(|| Arc::clone(&session.client))
+        let reader = (had_more && session.is_connected).then(|| Arc::clone(&session.client));
+        jobs.into_iter().for_each(|job| self.send_back(job));
+        reader
     }
 
     /// Records the packet id of a QoS 2 publish by the client. Returns `false` if the id is in use and not yet released.
@@ -476,7 +481,11 @@ impl Sessions {
             .clone()
             .map(|session| u64::from(session.queue.len()));
         let shared = self.shares.check_invariants();
-        assert_eq!(queued.sum::<u64>() + shared, self.counts.queued());
+        let going_back = u64::from(self.unsent_jobs.len());
+        assert_eq!(
+            queued.sum::<u64>() + shared + going_back,
+            self.counts.queued()
+        );
         let subscriptions = sessions.map(|session| session.subscriptions.len());
         assert_eq!(subscriptions.sum::<usize>(), self.subscriptions);
     }

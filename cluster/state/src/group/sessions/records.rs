@@ -102,10 +102,22 @@ impl Written {
 #[derive(Debug, Default)]
 pub(in crate::group) struct Reading {
     messages: HashMap<u64, Arc<Stored>, RandomState>,
-    /// The session whose copies come next.
-    session: Option<SessionNo>,
-    /// The shared subscription whose copies come next.
-    share: Option<Arc<str>>,
+    /// The queue whose copies come next.
+    queue: Option<ReadQueue>,
+}
+
+#[derive(Debug)]
+enum ReadQueue {
+    Session(SessionNo),
+    Share(Arc<str>),
+    UnsentJobs,
+}
+
+impl Reading {
+    /// The copies that follow are the jobs that go back.
+    pub fn begin_unsent_jobs(&mut self) {
+        self.queue = Some(ReadQueue::UnsentJobs);
+    }
 }
 
 impl FrozenSession {
@@ -183,6 +195,7 @@ fn copy_record(copy: &QueueEntry, message: u64) -> CopyRecord {
         }
         .into(),
         assigned: copy.is_assigned,
+        source: copy.source().cloned(),
     }
 }
 
@@ -231,13 +244,17 @@ impl Sessions {
         self.all.clone()
     }
 
-    /// Returns point-in-time copies of the queues of shared subscriptions.
+    /// Returns point-in-time copies of the queues of shared subscriptions, and of the jobs that go back to such queues.
     pub(in crate::group) fn freeze_shares(&self) -> impl Iterator<Item = FrozenSession> {
         let shares = self.shares.frozen();
-        shares.map(|(record, queue)| FrozenSession {
+        let shares = shares.map(|(record, queue)| FrozenSession {
             head: group_record::Record::Queue(record),
             queue,
-        })
+        });
+        shares.chain(self.has_jobs_going_back().then(|| FrozenSession {
+            head: group_record::Record::UnsentJobs(true),
+            queue: self.unsent_jobs.clone(),
+        }))
     }
 
     /// Restores a shared subscription. The copies that follow belong to its queue.
@@ -246,7 +263,7 @@ impl Sessions {
         record: QueueRecord,
         read: &mut Reading,
     ) -> Result<(), String> {
-        read.share = Some(self.shares.restore(record)?);
+        read.queue = Some(ReadQueue::Share(self.shares.restore(record)?));
         Ok(())
     }
 
@@ -324,7 +341,7 @@ impl Sessions {
             self.subscriptions += 1;
             self.sums.subscriptions += u64::from(!is_connected);
         }
-        (read.session, read.share) = (Some(number), None);
+        read.queue = Some(ReadQueue::Session(number));
         Ok(number)
     }
 
@@ -355,6 +372,7 @@ impl Sessions {
                         },
                         is_assigned: copy.assigned,
                         ..QueueEntry::with_ids(&copy.subscription_ids)
+                            .with_source(copy.source.clone())
                     },
                     counts,
                 );
@@ -388,14 +406,15 @@ impl Sessions {
         read: &Reading,
         extend: impl FnOnce(&mut Queue, &mut Counts) -> Result<(), String>,
     ) -> Result<(), String> {
-        if let Some(queue) = read
-            .share
-            .as_ref()
-            .and_then(|share| self.shares.queue_mut(share))
-        {
-            return extend(queue, &mut self.counts);
-        }
-        let session = read.session.and_then(|number| self.all.get_mut(number.0));
+        let session = match &read.queue {
+            Some(ReadQueue::Session(number)) => self.all.get_mut(number.0),
+            Some(ReadQueue::Share(share)) => {
+                let queue = self.shares.queue_mut(share);
+                return extend(queue.ok_or("copies before their queue")?, &mut self.counts);
+            }
+            Some(ReadQueue::UnsentJobs) => return extend(&mut self.unsent_jobs, &mut self.counts),
+            None => None,
+        };
         let session = session.ok_or("copies before their session")?;
         self.sums.subtract(Sums::of(session));
         extend(&mut session.queue, &mut self.counts)?;

@@ -24,6 +24,7 @@ pub(super) struct Notes {
     /// The key of the last move that was noted.
     pub last_move_key: u64,
     pub last_outbox_key: u64,
+    pub job_came_back: bool,
 }
 
 /// A move of a message from a share into a session.
@@ -52,6 +53,11 @@ impl Watch {
     /// The last key of the outbox when the watch began.
     pub fn last_outbox_key(&self) -> u64 {
         self.notes().last_outbox_key
+    }
+
+    /// Tells whether a session has given a job back to a share of this group. A copy of that session may still hold it.
+    pub fn job_came_back(&self) -> bool {
+        self.notes().job_came_back
     }
 
     pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {

@@ -165,6 +165,7 @@ impl GroupState {
         if effects.moves {
             self.sessions.note_moves();
         }
+        effects.moves |= self.sessions.has_jobs_going_back();
         Ok(reply.encode_to_vec().into())
     }
 

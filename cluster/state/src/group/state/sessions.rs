@@ -152,7 +152,9 @@ impl GroupState {
         let to = match &to {
             None => To::Subscribers { publisher, owner },
             Some(to) => match self.session_of(&to.client, to.epoch) {
-                Some(number) if to.connected => To::Member(number, &to.subscription_ids),
+                Some(number) if to.connected => {
+                    To::Member(number, &to.subscription_ids, to.source.as_deref())
+                }
                 Some(number) => To::One(number, &to.subscription_ids),
                 None => {
                     return unmatched();

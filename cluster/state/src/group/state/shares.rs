@@ -9,7 +9,7 @@ use flotte_proto::{
 };
 
 use super::{Effects, GroupState};
-use crate::group::sessions::{Unwanted, Updates};
+use crate::group::sessions::{GOES_BACK, Unwanted, Updates};
 
 /// This bit in a key's group id marks the keys that ended shares had accepted. Each new share starts with them. Otherwise a repeat
 /// would reach a member again after its share has ended and begun again. These messages are older than the new share, so it loses
@@ -173,6 +173,9 @@ impl GroupState {
         key: Option<&OutboxKey>,
         effects: &mut Effects,
     ) -> EnqueueReply {
+        if key.is_some_and(|key| key.group & GOES_BACK != 0) {
+            self.sessions.note_job_came_back();
+        }
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         // A repeat must not go to another member.
         let unattended = shares.unattended(share);
@@ -211,5 +214,8 @@ impl GroupState {
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         shares.moved(&moved.copies, &mut apply);
         effects.add(apply.updates);
+        for copy in moved.copies.iter().filter(|copy| copy.goes_back) {
+            self.sessions.went_back(copy);
+        }
     }
 }

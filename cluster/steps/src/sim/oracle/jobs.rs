@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotte_cluster_state::group::GOES_BACK;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
 use flotte_proto::{Fate, ShareStrategy};
@@ -23,6 +24,8 @@ pub struct Jobs {
     pub is_on: bool,
     /// New queues have a lane in each group.
     pub has_lanes: bool,
+    /// All nodes have the newest feature level from the start.
+    pub is_newest: bool,
     all: Vec<Job>,
     acked: BTreeSet<usize>,
     /// Each connection with each job that came on it.
@@ -71,6 +74,8 @@ pub struct JobCounts {
     pub reassigned: u64,
     /// A session did not take a QoS 2 job, because its client had gone.
     pub moves_refused: u64,
+    /// A session has given an unsent job back.
+    pub went_back: u64,
     /// The leader took a member offline whose node was gone.
     pub members_died: u64,
     /// The leader removed a member whose session had ended.
@@ -85,7 +90,7 @@ pub struct JobCounts {
 }
 
 impl JobCounts {
-    pub fn named(&self) -> [(&'static str, u64); 13] {
+    pub fn named(&self) -> [(&'static str, u64); 14] {
         [
             ("qos2_received", self.qos2_received),
             ("repeats_elsewhere", self.repeats_elsewhere),
@@ -94,6 +99,7 @@ impl JobCounts {
             ("same_ids", self.same_ids),
             ("reassigned", self.reassigned),
             ("moves_refused", self.moves_refused),
+            ("went_back", self.went_back),
             ("members_died", self.members_died),
             ("members_removed", self.members_removed),
             ("ordered", self.ordered),
@@ -169,6 +175,12 @@ impl Jobs {
                     FILTERS
                         .iter()
                         .for_each(|one| self.disturb(one.text.as_bytes()));
+                }
+                Command::Enqueue(enqueue)
+                    if enqueue.key.is_some_and(|key| key.group & GOES_BACK != 0) =>
+                {
+                    self.counts.went_back += 1;
+                    self.disturb(&enqueue.share);
                 }
                 Command::Enqueue(enqueue) => {
                     let client = enqueue.to.as_ref().and_then(|to| client_of(&to.client));
@@ -382,7 +394,9 @@ impl Oracle {
                 .sum::<u64>();
             received.extend(sink.received.keys().copied());
         }
-        let unseen = ended + jobs.excused.difference(&received).count() as u64;
+        // A job that goes back gets both copies again.
+        let again = 2 * jobs.counts.went_back;
+        let unseen = ended + again + jobs.excused.difference(&received).count() as u64;
         if accepted < seen || accepted > seen + unseen {
             let what = format!("{accepted} copies were accepted, {seen} came and {unseen} ended");
             return Err(("P8", what));

@@ -259,9 +259,9 @@ impl Queue {
         self.copies.shrink(IDLE_CAPACITY, BUSY_CAPACITY);
     }
 
-    /// Drops all copies, because the session or the shared subscription ends.
-    pub fn end_all(&self, counts: &mut Counts) {
-        counts.drop(Dropped::SessionEnd, self.len().into());
+    /// Releases all copies, because the session or the shared subscription ends. `kept` of them go on elsewhere, the others are dropped.
+    pub fn end_all_but(&self, kept: u32, counts: &mut Counts) {
+        counts.drop(Dropped::SessionEnd, (self.len() - kept).into());
         counts.stored.chunks.queues -= u64::from(self.has_chunks());
         for chunk in self.chunks() {
             counts.stored.chunks.subtract(chunk);
@@ -281,7 +281,7 @@ impl Queue {
             }
             self.unreceived -= u32::from(copy.is_unreceived());
             let message = copy.message.take();
-            (copy.id, copy.many_ids) = (0, None);
+            (copy.id, copy.rare) = (0, None);
             if fate == Fate::Received {
                 copy.stage = Stage::Received;
             } else {

@@ -125,6 +125,23 @@ impl Share {
                 Vec::new()
             },
         };
+        self.add_refusers(&mut parking);
+        let readers = &mut parking.readers;
+        readers.owners.sort_unstable();
+        if self.has_affinity()
+            && (!readers.refusers.is_empty() || batch.excluding.iter().any(|all| !all.is_empty()))
+        {
+            let others = (0..self.members.len()).filter(|at| {
+                self.members[*at].node.is_some() && !batch.owners.contains(&Some(*at))
+            });
+            readers.lineups = others.map(|at| self.lineup(at, &readers.owners)).collect();
+            readers.lineups.sort_unstable();
+        }
+        parking
+    }
+
+    /// Adds the members that have refused a copy of the batch.
+    fn add_refusers(&self, parking: &mut Parking) {
         for member in self
             .members
             .iter()
@@ -141,7 +158,7 @@ impl Share {
             }
             let extent = match count {
                 0 => continue,
-                _ if count == batch.size.copies => Extent::All,
+                _ if count == parking.copies.len() => Extent::All,
                 _ => Extent::Some,
             };
             parking
@@ -149,18 +166,6 @@ impl Share {
                 .refusers
                 .push((Arc::clone(&member.client), extent));
         }
-        let readers = &mut parking.readers;
-        readers.owners.sort_unstable();
-        if self.has_affinity()
-            && (!readers.refusers.is_empty() || batch.excluding.iter().any(|all| !all.is_empty()))
-        {
-            let others = (0..self.members.len()).filter(|at| {
-                self.members[*at].node.is_some() && !batch.owners.contains(&Some(*at))
-            });
-            readers.lineups = others.map(|at| self.lineup(at, &readers.owners)).collect();
-            readers.lineups.sort_unstable();
-        }
-        parking
     }
 }
 

@@ -7,6 +7,7 @@ use flotte_proto::{Fate, Overflow, Publication, QueueLimits};
 
 use super::super::counts::Dropped;
 use super::super::enqueuing::qos0_limits;
+use super::super::loading::UNLIMITED;
 use super::super::queue::{QueueEntry, Stage};
 use super::super::{Enqueued, Stored};
 use super::share::{Share, ShareContext};
@@ -30,29 +31,7 @@ impl Share {
                 ..Enqueued::default()
             };
         }
-        // A backlog from before feature level 10 goes by topic. Later messages of its topics must not go to other members.
-        let oldest = || self.queue.resident().next()?.message.as_ref();
-        if message.slot != 0 && oldest().is_some_and(|oldest| oldest.slot() == 0) {
-            return self.enqueue(
-                &Publication {
-                    slot: 0,
-                    ..message.clone()
-                },
-                context,
-            );
-        }
-        let copy = QueueEntry {
-            message: Some(Arc::new(Stored::with_files(
-                message,
-                context.now_ms,
-                context.files,
-            ))),
-            qos: message.qos.min(2) as u8,
-            retain: message.retain,
-            stage: Stage::Waiting,
-            is_assigned: false,
-            ..QueueEntry::with_ids(&[])
-        };
+        let copy = self.copy_of(message, context);
         let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
         let limits = self.limits_within(context.ceiling);
         let limits = self.make_space_among_parked(bytes, limits, context.counts);
@@ -63,10 +42,46 @@ impl Share {
             self.limits
         };
         self.drop_refused(bytes, binding, context);
+        self.push(copy, &limits, context)
+    }
+
+    /// Queues a job that a session could not send. Its publisher was told that the queue has it, so no limit refuses it.
+    pub fn take_back(&mut self, job: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
+        let copy = self.copy_of(job, context);
+        self.push(copy, &UNLIMITED, context)
+    }
+
+    fn copy_of(&self, message: &Publication, context: &mut ShareContext<'_>) -> QueueEntry {
+        // A backlog from before feature level 10 goes by topic. Later messages of its topics must not go to other members.
+        let oldest = || self.queue.resident().next()?.message.as_ref();
+        if message.slot != 0 && oldest().is_some_and(|oldest| oldest.slot() == 0) {
+            let by_topic = Publication {
+                slot: 0,
+                ..message.clone()
+            };
+            return self.copy_of(&by_topic, context);
+        }
+        let stored = Stored::with_files(message, context.now_ms, context.files);
+        QueueEntry {
+            message: Some(Arc::new(stored)),
+            qos: message.qos.min(2) as u8,
+            retain: message.retain,
+            stage: Stage::Waiting,
+            is_assigned: false,
+            ..QueueEntry::with_ids(&[])
+        }
+    }
+
+    fn push(
+        &mut self,
+        copy: QueueEntry,
+        limits: &QueueLimits,
+        context: &mut ShareContext<'_>,
+    ) -> Enqueued {
         // Assigned messages stay. The others may be dropped to free space.
         let is_in = self.queue.push(
             copy,
-            &limits,
+            limits,
             false,
             context.level,
             context.now_ms,

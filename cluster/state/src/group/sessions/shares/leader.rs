@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_proto::{Addressee, Enqueue, MovedCopy, OutboxKey, Publication};
+use flotte_proto::{Addressee, Enqueue, JobSource, MovedCopy, OutboxKey, Publication};
 
 use super::{Apply, MOVES, Shares};
 
@@ -18,19 +18,14 @@ impl Shares {
         let moves = self.moves.iter().skip_while(move |(key, _)| *key < from);
         let stored = moves.filter_map(move |(key, one)| {
             let copy = self.all.get(&one.share)?.queue.copy(one.sequence)?;
-            Some((key, one, copy.message.as_ref()?))
+            Some((key, one, copy.message.as_ref()?, copy.retain))
         });
-        stored.map_while(move |(key, one, stored)| {
-            let left_ms = match stored.expires_at_ms() {
-                0 => None,
-                at => Some(at.saturating_sub(now_ms).max(1)),
-            };
+        stored.map_while(move |(key, one, stored, retain)| {
             // A read error stops the node. Until then, no later move may pass this one.
-            let publication = stored.publication().ok()?;
+            let publication = stored.publication_at(now_ms).ok()?;
             let message = Publication {
                 qos: 2,
                 retain: one.retain,
-                expiry_ms: left_ms,
                 retain_index: 0,
                 ..publication
             };
@@ -48,6 +43,12 @@ impl Shares {
                     subscription_ids: (one.id != 0).then_some(one.id).into_iter().collect(),
                     connected: true,
                     replay: None,
+                    source: Some(Box::new(JobSource {
+                        share: Bytes::copy_from_slice(one.share.as_bytes()),
+                        group: group.0,
+                        retain,
+                        key: 0,
+                    })),
                 }),
                 share: Bytes::new(),
                 origin: None,
@@ -61,7 +62,7 @@ impl Shares {
 
     /// Records the outcomes that the leader reports for moves into sessions.
     pub fn moved(&mut self, copies: &[MovedCopy], apply: &mut Apply<'_>) {
-        for copy in copies {
+        for copy in copies.iter().filter(|copy| !copy.goes_back) {
             let Some(one) = self.moves.remove(copy.key) else {
                 continue;
             };
@@ -71,6 +72,12 @@ impl Shares {
                 }
             });
         }
+    }
+
+    /// Returns a key that no move has.
+    pub(in crate::group::sessions) fn take_key(&mut self) -> u64 {
+        self.moves.last_key += 1;
+        self.moves.last_key
     }
 
     /// Gives later moves keys above `key`.

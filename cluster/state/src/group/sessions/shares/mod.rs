@@ -54,7 +54,7 @@ pub use summary::ShareQueue;
 
 use super::counts::Counts;
 use super::queue::QueuedCopy;
-use super::{Backlog, Ceiling, EndedBacklog, Enqueued, PayloadFiles};
+use super::{Backlog, Ceiling, EndedBacklog, Enqueued, GOES_BACK, PayloadFiles};
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
@@ -261,6 +261,9 @@ impl Shares {
         self.change(text, apply, |share, context| {
             // A known key means a duplicate: the message is already enqueued.
             match key.is_none_or(|key| share.keys.insert(key)) {
+                true if key.is_some_and(|key| key.group & GOES_BACK != 0) => {
+                    share.take_back(message, context)
+                }
                 true => share.enqueue(message, context),
                 false => Enqueued {
                     is_matched: true,

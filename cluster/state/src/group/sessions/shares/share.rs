@@ -456,7 +456,7 @@ impl Share {
 
     /// Ends the share and drops its queued messages.
     pub fn end(self, counts: &mut Counts) {
-        self.queue.end_all(counts);
+        self.queue.end_all_but(0, counts);
     }
 }
 

@@ -140,7 +140,11 @@ fn a_moving_message_is_copied_once_wherever_the_three_rounds_fall() {
                 (0, _) => rig.join(5),
                 (1, Some((_, enqueue))) => drop(rig.enqueue(enqueue)),
                 (2, Some((key, _))) => {
-                    let copies = vec![MovedCopy { key, taken: true }];
+                    let copies = vec![MovedCopy {
+                        key,
+                        taken: true,
+                        goes_back: false,
+                    }];
                     rig.run(A, Command::Moved(Moved { copies }));
                 }
                 _ => assert_eq!(step, 3),

@@ -12,6 +12,7 @@ mod readers;
 mod refusals;
 mod sinks;
 mod team;
+mod unsent_jobs;
 
 use flotte_proto::{
     Addressee, Enqueue, EnqueueReply, Fate, Overflow, Publication, QueueLimits, ReplayStep,
@@ -262,6 +263,7 @@ fn messages_for_one_connection_and_repeated_ones() {
             epoch,
             subscription_ids: vec![3],
             connected: false,
+            source: None,
         }),
         ..message("1")
     };
@@ -363,6 +365,7 @@ fn a_replay_keeps_its_acknowledged_position_until_it_is_finished() {
             epoch: opened.epoch,
             subscription_ids: vec![3],
             connected: false,
+            source: None,
             replay: Some(ReplayStep {
                 filter: "a/#".into(),
                 since,

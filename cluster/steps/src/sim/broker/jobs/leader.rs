@@ -9,7 +9,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_state::group::Unwanted;
 use flotte_proto::session_command::Command;
-use flotte_proto::{AskLane, Enqueue, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
+use flotte_proto::{AskLane, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 
 use super::{filter_of, home_of};
 use crate::duties::lanes::{doubtful, stale_routes};
@@ -52,7 +52,11 @@ impl Process {
         let (mut moves, mut former, mut changes) = (Vec::new(), Vec::new(), Vec::new());
         let (mut unrouted, mut asked) = (Vec::new(), Vec::new());
         if std::mem::replace(&mut leading.index, state.index()) != state.index() {
-            moves = leading.duties.poll_moves(group, all, state.time_ms());
+            moves = leading
+                .duties
+                .poll_moves(group, state.sessions(), state.time_ms(), |client| {
+                    group_of(ctx, client)
+                });
         }
         for ended in leading.ended.drain(..) {
             changes.extend(shares::withdrawal(group, &ended.filter, state));
@@ -82,8 +86,8 @@ impl Process {
             asked = doubtful(group, state, routes);
         }
         *self.share_duties(group) = leading;
-        for (key, enqueue) in moves {
-            self.move_job(ctx, group, key, enqueue);
+        for one in moves {
+            self.move_job(ctx, group, one);
         }
         for (order, route) in unrouted {
             self.route_lanes(ctx, group, &order, &route);
@@ -152,23 +156,24 @@ impl Process {
         Some(())
     }
 
-    fn move_job(&mut self, ctx: &mut Ctx, group: GroupId, key: u64, enqueue: Enqueue) {
-        let to = group_of(
-            ctx,
-            &enqueue.to.as_ref().expect("a move has an addressee").client,
-        );
+    fn move_job(&mut self, ctx: &mut Ctx, group: GroupId, one: shares::Move) {
+        let shares::Move {
+            report,
+            to,
+            command,
+        } = one;
         self.propose_session(
             ctx,
             to,
-            Command::Enqueue(enqueue),
+            Command::Enqueue(command),
             move |this, ctx, reply: EnqueueReply| {
-                let copies = vec![shares::outcome(key, &reply)];
+                let copies = vec![shares::outcome(report, &reply)];
                 this.propose_session(
                     ctx,
                     group,
                     Command::Moved(Moved { copies }),
                     move |this, _, ()| {
-                        this.share_duties(group).duties.handle_reported(key);
+                        this.share_duties(group).duties.handle_reported(report);
                     },
                 );
             },

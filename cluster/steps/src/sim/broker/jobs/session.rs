@@ -12,7 +12,7 @@ use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Packet as Mqtt;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{
-    AckKind, Delivery, Inbound, InboundConfig, Outbound, Peer, Settled, Stage,
+    AckKind, Delivery, DropReason, Inbound, InboundConfig, Outbound, Peer, Settled, Stage,
 };
 use flotte_mqtt::{PacketId, QoS, Version};
 use flotte_proto::session_command::Command;
@@ -316,7 +316,12 @@ impl Process {
             }
             for copy in &page {
                 let (stage, delivery) = delivery_of(copy);
-                outbound.enqueue_stored(copy.sequence, stage, None, delivery);
+                // A connection may not read the jobs that earlier ones have left, and loses the right to a few others.
+                let is_refused = stage == Stage::New
+                    && can_go_back(&delivery, ctx)
+                    && (copy.sequence < *inherited_end || ctx.rng.percent(2));
+                let void = is_refused.then_some(Settled::Dropped(DropReason::Denied));
+                outbound.enqueue_stored(copy.sequence, stage, void, delivery);
             }
             let _ = outbound.poll_send(0, written);
         }
@@ -328,7 +333,8 @@ impl Process {
         let fate = |(sequence, settled)| match settled {
             Settled::Delivered | Settled::Written => (sequence, Fate::Delivered),
             Settled::Received => (sequence, Fate::Received),
-            Settled::Expired | Settled::Dropped(_) => unreachable!("every job can be sent"),
+            Settled::Dropped(_) => (sequence, Fate::Denied),
+            Settled::Expired => unreachable!("no job expires"),
         };
         let settled = session.outbound.take_settled().into_iter();
         let fates: Vec<(u64, Fate)> = settled.map(fate).collect();
@@ -343,6 +349,12 @@ impl Process {
         self.later(ctx, delay, move |this, ctx| this.flush_acks(ctx, group));
         Some(())
     }
+}
+
+/// Tells whether a copy of a session comes from a shared queue, and knows that.
+fn can_go_back(copy: &Delivery, ctx: &Ctx) -> bool {
+    let job = job_of(&copy.message.payload).map(|number| ctx.oracle.jobs.job(number));
+    ctx.oracle.jobs.is_newest && job.is_some_and(|job| FILTERS[job.filter].strategy.is_some())
 }
 
 pub(super) fn delivery_of(copy: &QueuedCopy) -> (Stage, Delivery) {

@@ -185,7 +185,16 @@ impl Bench {
     }
 
     fn moved(&mut self, key: u64, taken: bool) {
-        self.change(|shares, apply| shares.moved(&[MovedCopy { key, taken }], apply));
+        self.change(|shares, apply| {
+            shares.moved(
+                &[MovedCopy {
+                    key,
+                    taken,
+                    goes_back: false,
+                }],
+                apply,
+            )
+        });
     }
 }
 
