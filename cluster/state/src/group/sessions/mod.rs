@@ -10,6 +10,8 @@ mod entry;
 mod expiring;
 mod filters;
 mod flags;
+#[cfg(any(test, feature = "testing"))]
+mod invariants;
 mod loading;
 mod message;
 mod paging;
@@ -463,31 +465,6 @@ impl Sessions {
 
     fn get_mut(&mut self, number: SessionNo) -> Option<&mut Session> {
         self.all.get_mut(number.0)
-    }
-
-    /// Panics if an invariant is broken. For tests.
-    #[cfg(any(test, feature = "testing"))]
-    pub(super) fn check_invariants(&self) {
-        self.all.check_invariants();
-        let sessions = self.all.iter();
-        let mut sums = Sums::default();
-        for session in sessions.clone() {
-            session.queue.check_invariants();
-            sums.add(Sums::of(session));
-        }
-        assert_eq!(sums, self.sums);
-        self.check_backlog();
-        let queued = sessions
-            .clone()
-            .map(|session| u64::from(session.queue.len()));
-        let shared = self.shares.check_invariants();
-        let going_back = u64::from(self.unsent_jobs.len());
-        assert_eq!(
-            queued.sum::<u64>() + shared + going_back,
-            self.counts.queued()
-        );
-        let subscriptions = sessions.map(|session| session.subscriptions.len());
-        assert_eq!(subscriptions.sum::<usize>(), self.subscriptions);
     }
 }
 
