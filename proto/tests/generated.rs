@@ -15,6 +15,7 @@ fn generate(into: &Path) -> Result<String, Box<dyn std::error::Error>> {
         .boxed(".flotte.v1.Publication.trace")
         .boxed(".flotte.v1.Enqueue.sinks")
         .boxed(".flotte.v1.Addressee.source")
+        .boxed(".flotte.v1.BackupCopy.job")
         .out_dir(into)
         .compile_fds(descriptors)?;
     Ok(std::fs::read_to_string(into.join("flotte.v1.rs"))?)

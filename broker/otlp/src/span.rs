@@ -189,7 +189,7 @@ impl Span {
         let span = Span::of(&copy.message);
         match void {
             None => span.handle_enqueued(copy.qos, session::Outcome::Queued),
-            Some(Settled::Delivered | Settled::Written | Settled::Received) => {
+            Some(Settled::Delivered | Settled::Written | Settled::Received | Settled::Withheld) => {
                 span.end(Outcome::Duplicate)
             }
             Some(Settled::Expired) => span.end(Outcome::Expired),

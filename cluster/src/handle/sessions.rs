@@ -118,9 +118,14 @@ impl DurableSession {
         std::mem::take(&mut self.beginning.topic_ids)
     }
 
-    /// Tells whether all replicas know [`Fate::Undeliverable`].
-    pub fn counts_undeliverable(&self) -> bool {
-        self.node.meta.read().feature_level() >= FeatureLevel::SN_SESSIONS
+    /// Returns the nearest outcome that all replicas know.
+    pub fn fit(&self, fate: Fate) -> Fate {
+        let is_below = |level: FeatureLevel| self.node.meta.read().feature_level() < level;
+        match fate {
+            Fate::Undeliverable if is_below(FeatureLevel::SN_SESSIONS) => Fate::Invalid,
+            Fate::Withheld if is_below(FeatureLevel::UNSENT_JOBS) => Fate::Received,
+            fate => fate,
+        }
     }
 
     /// Packet ids of the client's QoS 2 publishes that were not yet released when the session was opened.

@@ -517,6 +517,22 @@ pub struct BackupCopy {
     /// With `shared`: the session group that held the copy.
     #[prost(uint32, tag = "55")]
     pub group: u32,
+    /// Set for a QoS 2 job in the session of a worker, if no connection has sent it. A restore keeps it from feature level 10 on.
+    #[prost(message, optional, boxed, tag = "56")]
+    pub job: ::core::option::Option<::prost::alloc::boxed::Box<BackupJob>>,
+}
+/// The shared queue to which a job can go back.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupJob {
+    /// `$share/NAME/FILTER`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    /// The RETAIN flag of the publisher.
+    #[prost(bool, tag = "2")]
+    pub retain: bool,
+    /// Only in a restore: the home group of the queue.
+    #[prost(uint32, tag = "3")]
+    pub group: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BanTarget {
@@ -2945,9 +2961,18 @@ pub struct JobSource {
     /// The RETAIN flag of the publisher.
     #[prost(bool, tag = "3")]
     pub retain: bool,
-    /// Only in snapshots: the key under which the message goes back to that queue.
+    /// This field and the later ones are only in snapshots. The key under which the message goes back to that queue.
     #[prost(uint64, tag = "4")]
     pub key: u64,
+    /// The epochs of the ended connections that may have sent the message, and have not said how far they got.
+    #[prost(uint64, repeated, tag = "5")]
+    pub unheard: ::prost::alloc::vec::Vec<u64>,
+    /// The sequence number that those connections knew it by.
+    #[prost(uint64, tag = "6")]
+    pub sequence: u64,
+    /// The message has left its session because the session ended. Otherwise a connection has refused it.
+    #[prost(bool, tag = "7")]
+    pub session_ended: bool,
 }
 /// Advances a replay to the topic of the message. Nothing changes if the replay is not at `after` or the queue is full.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3443,7 +3468,7 @@ pub struct MovedCopy {
     #[prost(bool, tag = "2")]
     pub taken: bool,
     /// Since level 10: the message went the other way, from a session of this group to its shared queue. `taken` is unset if that
-    /// queue has ended.
+    /// queue has ended, or if the leader has stopped waiting for an unheard connection.
     #[prost(bool, tag = "3")]
     pub goes_back: bool,
 }
@@ -4224,6 +4249,8 @@ pub enum Fate {
     Denied = 6,
     /// Since level 9: an MQTT-SN client has refused or ignored the message.
     Undeliverable = 7,
+    /// Since level 10: like RECEIVED, for a repeated message that the connection refuses. It only frees the packet id.
+    Withheld = 8,
     /// Shared subscriptions: the message was handed to a member and is counted there.
     Handed = 20,
     /// Shared subscriptions: another member must get the message.
@@ -4253,6 +4280,7 @@ impl Fate {
             Self::Unmounted => "UNMOUNTED",
             Self::Denied => "DENIED",
             Self::Undeliverable => "UNDELIVERABLE",
+            Self::Withheld => "WITHHELD",
             Self::Handed => "HANDED",
             Self::Returned => "RETURNED",
             Self::Abandoned => "ABANDONED",
@@ -4272,6 +4300,7 @@ impl Fate {
             "UNMOUNTED" => Some(Self::Unmounted),
             "DENIED" => Some(Self::Denied),
             "UNDELIVERABLE" => Some(Self::Undeliverable),
+            "WITHHELD" => Some(Self::Withheld),
             "HANDED" => Some(Self::Handed),
             "RETURNED" => Some(Self::Returned),
             "ABANDONED" => Some(Self::Abandoned),

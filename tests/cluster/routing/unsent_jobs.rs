@@ -1,8 +1,12 @@
 //! Jobs that a worker can no longer be sent after it has returned. They go to another worker.
 
 use flotte_tests::wire::prop;
-use flotte_tests::{Broker, Client, Launch, Version, admin, block_on, connect, props, publish};
+use flotte_tests::{
+    Broker, Client, Connect, Launch, Received, Version, admin, block_on, connect, props, pubcomp,
+    publish,
+};
 
+use crate::backup::{backup, restore};
 use crate::common::{durable, publish_numbers};
 use crate::routing::durable_shares::{come, say, take_from};
 
@@ -17,8 +21,8 @@ fn start() -> Broker {
         .start()
 }
 
-/// Leaves job 7 in the session of `first`, behind the client's own messages. Returns another worker.
-async fn strand_job(node: &Broker) -> Client {
+/// Leaves job 7 in the session of `first`, behind the client's own messages. Returns that client, and the own message that is open.
+async fn strand_job(node: &Broker) -> (Client, Received) {
     let limits = props()
         .u16(prop::RECEIVE_MAXIMUM, 1)
         .u32(prop::SESSION_EXPIRY, 300);
@@ -34,39 +38,76 @@ async fn strand_job(node: &Broker) -> Client {
         assert!(own.payload().len() < 400, "the job has passed");
         let (_, metrics) = admin::get(node.admin(), "/metrics").unwrap();
         if metrics.contains(",reason=\"share_moved\"} 1\n") {
-            break;
+            return (first, own);
         }
         first.acknowledge(&own).await;
     }
-    first.leave().await;
+}
+
+/// The ways in which the worker returns and cannot get its job: a listener, and a CONNECT.
+fn returns() -> [(Option<&'static str>, Connect); 3] {
+    let small = props()
+        .u32(prop::MAXIMUM_PACKET_SIZE, 200)
+        .u32(prop::SESSION_EXPIRY, 300);
+    [
+        (None, connect("first").resume().props(small)),
+        (None, connect("first")),
+        (Some("tenant"), durable(Version::V5, "first")),
+    ]
+}
+
+async fn expect_job_elsewhere(node: &Broker, (listener, packet): (Option<&str>, Connect)) {
     let mut second = come(node.mqtt(), "second").await;
     second.subscribe(SHARE, 2).await;
-    second
+    let address = listener.map_or(node.mqtt(), |name| node.listener(name));
+    let mut first = Client::connect(address, Version::V5, packet).await;
+    let answer = async {
+        loop {
+            match first.next().await {
+                own if own.is_publish() => first.acknowledge(&own).await,
+                release => first.send(pubcomp(release.packet_id())).await,
+            }
+        }
+    };
+    tokio::select! {
+        got = take_from(std::slice::from_mut(&mut second), 1) => assert_eq!(got, [7]),
+        () = answer => {}
+    }
 }
 
 #[test]
 fn an_unsent_qos_2_job_goes_to_another_worker() {
-    let small = props()
-        .u32(prop::MAXIMUM_PACKET_SIZE, 200)
-        .u32(prop::SESSION_EXPIRY, 300);
-    let returns = [
-        (None, connect("first").resume().props(small)),
-        (None, connect("first")),
-        (Some("tenant"), durable(Version::V5, "first")),
-    ];
-    for (listener, packet) in returns {
+    for way in returns() {
         let node = start();
         block_on(async {
-            let second = strand_job(&node).await;
-            let address = listener.map_or(node.mqtt(), |name| node.listener(name));
-            let mut first = Client::connect(address, Version::V5, packet).await;
-            let mut others = [second];
-            tokio::select! {
-                got = take_from(&mut others, 1) => assert_eq!(got, [7]),
-                () = async { loop { take_from(std::slice::from_mut(&mut first), 1).await; } } => {}
-            }
+            strand_job(&node).await.0.leave().await;
+            expect_job_elsewhere(&node, way).await;
         });
     }
+}
+
+/// The Open of a takeover comes before the Close, which says how far the queue was sent.
+#[test]
+fn an_unsent_qos_2_job_in_the_window_goes_to_another_worker_after_a_takeover() {
+    for way in returns() {
+        let node = start();
+        block_on(async {
+            let (mut first, mut own) = strand_job(&node).await;
+            while own.payload() != (OWN - 1).to_string().as_bytes() {
+                first.acknowledge(&own).await;
+                own = first.recv_publish().await;
+            }
+            expect_job_elsewhere(&node, way).await;
+        });
+    }
+}
+
+#[test]
+fn an_unsent_qos_2_job_goes_to_another_worker_after_a_restore() {
+    let (old, new) = (start(), start());
+    block_on(async { strand_job(&old).await.0.leave().await });
+    restore(&new, &backup(&old));
+    block_on(expect_job_elsewhere(&new, (None, connect("first"))));
 }
 
 #[test]

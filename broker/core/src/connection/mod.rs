@@ -433,10 +433,11 @@ impl Connection {
     /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.
     fn finish_wake_up(&mut self, step: Result<(), End>) -> Result<(), End> {
         self.send_acks();
-        if step.is_err()
-            && let Some(jobs) = self.session.output().lock().jobs()
-        {
-            jobs.is_closed = true;
+        if let Err(end) = &step {
+            self.stop_sending(end);
+            if let Some(jobs) = self.session.output().lock().jobs() {
+                jobs.is_closed = true;
+            }
         }
         let router = &self.worker.shared.router;
         router.feed(&self.session);

@@ -53,9 +53,9 @@ impl Router {
         }
         output.flush(now_ms(), leased);
         self.take_jobs(session, &mut output);
-        let (settled, blocked) = (output.take_settled(), blocked_at(stored, &output));
+        stored.settle(output.take_settled());
+        let blocked = blocked_at(stored, &output);
         drop(output);
-        stored.settle(settled);
         if let Some(blocked) = blocked
             && !stored.is_block_watched.swap(true, Ordering::AcqRel)
         {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, Refused, Repeatable};
 use flotte_cluster::lease::expires_at_ms;
@@ -34,6 +34,8 @@ pub struct Durable {
     pub(crate) unstored_repeats: Mutex<Vec<TopicName>>,
     /// The packet ids of each shared subscription.
     id_blocks: Mutex<BTreeMap<SubscriptionFilter, IdBlock>>,
+    /// See [`Durable::end_sending`]. The output forgets it if a takeover ends the session before the connection has closed.
+    sent_end: OnceLock<u64>,
 }
 
 impl std::fmt::Debug for Durable {
@@ -53,6 +55,7 @@ impl Durable {
             is_block_watched: AtomicBool::new(false),
             unstored_repeats: Mutex::default(),
             id_blocks: Mutex::default(),
+            sent_end: OnceLock::new(),
         }
     }
 
@@ -154,16 +157,20 @@ impl Durable {
             .any(|one| one.as_str() == topic)
     }
 
-    /// Reports the outcome of copies to the cluster.
+    /// Stops sending from the queue. Returns the first sequence number that was not sent. It also counts the refused copies, so
+    /// their outcomes are reported now.
+    pub fn end_sending(&self, output: &mut Output) -> u64 {
+        self.settle(output.take_settled());
+        *self.sent_end.get_or_init(|| output.end_stored())
+    }
+
+    /// Reports the outcome of copies to the cluster. Hold the lock of the output, so that a Close cannot pass them.
     pub fn settle(&self, settled: Vec<(u64, Settled)>) {
         if settled.is_empty() {
             return;
         }
         let may_linger = settled.iter().all(|(_, one)| *one == Settled::Written);
-        let with_fate = |(at, settled): (u64, Settled)| match fate_of(settled) {
-            Fate::Undeliverable if !self.session.counts_undeliverable() => (at, Fate::Invalid),
-            fate => (at, fate),
-        };
+        let with_fate = |(at, settled): (u64, Settled)| (at, self.session.fit(fate_of(settled)));
         let fates = Vec::from_iter(settled.into_iter().map(with_fate));
         let watcher = Arc::downgrade(&self.watcher);
         if may_linger {
@@ -288,6 +295,7 @@ fn fate_of(settled: Settled) -> Fate {
     match settled {
         Settled::Delivered | Settled::Written => Fate::Delivered,
         Settled::Received => Fate::Received,
+        Settled::Withheld => Fate::Withheld,
         Settled::Expired => Fate::Expired,
         Settled::Dropped(DropReason::TooLarge) => Fate::TooLarge,
         Settled::Dropped(DropReason::Unmounted) => Fate::Unmounted,

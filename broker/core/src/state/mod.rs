@@ -202,6 +202,9 @@ impl Shared {
             self.router.forget(session);
             let mut output = session.output().lock();
             let shared = output.take_undelivered_shared(|_| true);
+            if let Some(stored) = session.stored() {
+                stored.end_sending(&mut output);
+            }
             output.end();
             self.record_sums(session, &mut output, u64::MAX);
             drop(output);

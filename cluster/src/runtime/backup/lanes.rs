@@ -33,7 +33,7 @@ impl RestoredLanes {
             return None;
         }
         let lane = share.lane.filter(|_| self.level >= FeatureLevel::LANES);
-        let home = GroupId::of(&share.share, self.groups);
+        let home = self.home_of(&share.share);
         let lanes = Lanes::restored(home, lane.map_or(0, |lane| lane.count), self.groups);
         // A copy does not keep the piece of the file in memory.
         self.known
@@ -63,6 +63,10 @@ impl RestoredLanes {
             )
         };
         lanes.others().chain([lanes.home]).map(record).collect()
+    }
+
+    pub fn home_of(&self, share: &[u8]) -> GroupId {
+        GroupId::of(share, self.groups)
     }
 
     /// The group that loads a copy.

@@ -48,8 +48,7 @@ pub async fn serve_backup(node: &Node, request: BackupRequest) -> Result<BackupR
             catch_up(node, &capture.machine).await?;
             let machine = Arc::clone(&capture.machine);
             let copied = blocking(capture, copy_sessions).await?;
-            // These jobs are in no session. Their shared queues must have seen them before the next step.
-            until_enqueued(|| !machine.read().sessions().has_jobs_going_back()).await?;
+            until_jobs_are_back(&machine).await?;
             return Ok(copied);
         }
         Step::Shares => {
@@ -116,6 +115,21 @@ async fn watch(node: &Node, capture: Arc<Capture>) -> Result<(), String> {
         sleep(AGAIN).await;
     }
     Ok(())
+}
+
+/// Waits for the jobs that are in no session. Their shared queues must have seen them before the next step. Later ones do not count.
+async fn until_jobs_are_back(machine: &GroupMachine) -> Result<(), String> {
+    let last = machine.read().sessions().last_unsent_key();
+    let first_unheard = || machine.read().sessions().unheard_jobs().next();
+    until_enqueued(|| first_unheard().is_none_or(|key| Some(key) > last)).await?;
+    // A job gets a new key when its report comes.
+    let last = machine.read().sessions().last_unsent_key();
+    let is_done = || {
+        let state = machine.read();
+        let first = state.sessions().first_going_back();
+        first.is_none_or(|key| Some(key) > last)
+    };
+    until_enqueued(is_done).await
 }
 
 async fn until_enqueued(is_done: impl Fn() -> bool) -> Result<(), String> {

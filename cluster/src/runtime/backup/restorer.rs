@@ -355,7 +355,11 @@ impl Loader<'_> {
             }
             Record::Queued(BackupQueued { message, copies }) => {
                 let mut by_group: BTreeMap<GroupId, Vec<_>> = BTreeMap::new();
-                for copy in copies {
+                for mut copy in copies {
+                    // The record of its queue may come later, so its lane is not known.
+                    if let Some(job) = &mut copy.job {
+                        job.group = self.lanes.home_of(&job.share).0;
+                    }
                     let group = self.lanes.group_of(&copy);
                     by_group.entry(group).or_default().push(copy);
                 }

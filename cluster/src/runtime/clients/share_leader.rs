@@ -86,6 +86,7 @@ impl GroupLeader {
                     ending.extend(ending.is_empty().then(|| self.end_orphaned_lanes()));
                     self.end_former(&mut in_flight);
                     self.end_unused();
+                    self.drop_unheard(&mut in_flight);
                     let mut begins = |share: &Bytes| mended.len() < MENDED_MAX && mended.insert(share.clone());
                     let unrouted = self.set_missing().into_iter().filter(|(share, _)| begins(share));
                     mending.extend(unrouted.map(|(share, route)| self.route_lanes(share, route)));
@@ -126,6 +127,16 @@ impl GroupLeader {
                     done: Box::new(done),
                 },
             );
+        }
+    }
+
+    /// Drops the jobs that wait in vain for the report of a connection.
+    fn drop_unheard(&self, in_flight: &mut InFlight) {
+        let duties = &mut in_flight.duties;
+        let dropped = duties.poll_unheard(self.replica.machine.read().sessions());
+        if let Some(dropped) = dropped {
+            let proposers = &self.incarnation.proposers;
+            drop(proposers.session(self.group, Command::Moved(dropped)));
         }
     }
 

@@ -79,7 +79,7 @@ impl Acks {
         let mut is_urgent = runs.copies >= window as usize / 2;
         for (sequence, fate) in settled {
             SettledRun::append(&mut runs.runs, *sequence, *fate);
-            if *fate == Fate::Received {
+            if matches!(fate, Fate::Received | Fate::Withheld) {
                 let received = &mut runs.received;
                 let (sequences, _) =
                     received.get_or_insert_with(|| (Vec::new(), Weak::clone(watcher)));

@@ -8,7 +8,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Absent, GroupState, Sessions, Shares, parse_filter};
 use flotte_cluster_state::meta::Routes;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{Enqueue, EnqueueReply, GroupWants, MovedCopy, Wants};
+use flotte_proto::{Enqueue, EnqueueReply, GroupWants, Moved, MovedCopy, Wants};
 
 use crate::clients::commands::{group_route, set_group_route};
 
@@ -16,6 +16,8 @@ use crate::clients::commands::{group_route, set_group_route};
 pub const MOVES_MAX: usize = 256;
 /// The maximum number of offline members per check.
 const ABSENT_MAX: usize = 10_000;
+/// A job waits for the report of a connection for this many checks, or up to twice as many. A node that is silent so long is Down.
+const UNHEARD_CHECKS: u32 = 10;
 
 /// The leader's work in progress.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ pub struct ShareDuties {
     going_back: BTreeSet<u64>,
     /// The position among the offline members at which the next check starts.
     looked_at: usize,
+    /// The highest key of the jobs that wait for a report since the same check, and the number of checks since then.
+    unheard: Option<(u64, u32)>,
 }
 
 /// A QoS 2 message that goes into the session of a member, or back from a session to its queue.
@@ -65,6 +69,23 @@ impl ShareDuties {
             true => self.going_back.remove(&report.key),
             false => self.moving.remove(&report.key),
         };
+    }
+
+    /// Call it at each check. Returns the command that drops the jobs whose connections will not report any more.
+    pub fn poll_unheard(&mut self, sessions: &Sessions) -> Option<Moved> {
+        let waits = || sessions.unheard_jobs().last().map(|key| (key, 0));
+        let (last, checks) = self.unheard.take().or_else(waits)?;
+        if checks < UNHEARD_CHECKS {
+            self.unheard = Some((last, checks + 1));
+            return None;
+        }
+        let keys = sessions.unheard_jobs().take_while(|key| *key <= last);
+        let copies = Vec::from_iter(keys.map(|key| MovedCopy {
+            key,
+            taken: false,
+            goes_back: true,
+        }));
+        (!copies.is_empty()).then_some(Moved { copies })
     }
 
     /// Returns the next offline members to check with [`has_ended`].

@@ -33,6 +33,7 @@ const IN_FLIGHT_MS: u64 = 1_000;
 impl Connection {
     /// Closes the connection. If thousands of clients have gone at once, their closes are spread over the worker's turns.
     pub(super) fn close_in_turn(mut self, end: End) {
+        self.stop_sending(&end);
         let has_left = end == End::Disconnected { expiry_s: None };
         let is_lost = matches!(end, End::Lost | End::Refused(ReasonCode::KeepAliveTimeout));
         let has_input = end == End::TakenOver || end == End::Lost && self.is_interrupted();
@@ -203,10 +204,17 @@ impl Connection {
         Some(shared.commit_close_behind(self.enqueued(routed), close))
     }
 
+    /// A stored copy that is written from now on would count as sent, although the client no longer reads. A moved client still does.
+    pub(super) fn stop_sending(&self, end: &End) {
+        if *end != End::Moved {
+            self.end_stored();
+        }
+    }
+
     /// Stops sending from the durable queue. Returns the first sequence number that was not sent.
     fn end_stored(&self) -> Option<u64> {
-        self.session.stored()?;
-        Some(self.session.output().lock().end_stored())
+        let stored = self.session.stored()?;
+        Some(stored.end_sending(&mut self.session.output().lock()))
     }
 
     /// Encodes a DISCONNECT of at most `bytes_max` bytes. Returns an empty buffer if none fits.

@@ -74,6 +74,8 @@ pub enum Settled {
     Written,
     /// QoS 2: the client has the message. PUBREL waits until the cluster has recorded this: see `Outbound::handle_recorded`.
     Received,
+    /// QoS 2: a previous connection may have sent the copy, and this one must not. It goes on like `Received`, to free its packet id.
+    Withheld,
     Expired,
     Dropped(DropReason),
 }

@@ -188,7 +188,7 @@ impl Outbound {
         if is_begun {
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Received);
-            self.settle(sequence, Settled::Received);
+            self.settle(sequence, Settled::Withheld);
             if let Some(stored) = &mut self.stored {
                 stored.withheld.insert(sequence, settled);
             }
@@ -500,7 +500,7 @@ mod tests {
         let settled = [
             (0, Settled::Expired),
             (1, Settled::Dropped(DropReason::TooLarge)),
-            (3, Settled::Received),
+            (3, Settled::Withheld),
             (4, Settled::Dropped(DropReason::Denied)),
             (5, Settled::Delivered),
         ];

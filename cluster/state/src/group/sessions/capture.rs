@@ -9,7 +9,8 @@ use bytes::Bytes;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{
-    BackupCopy, BackupQueueSize, BackupQueued, BackupSession, BackupShare, BackupSubscription,
+    BackupCopy, BackupJob, BackupQueueSize, BackupQueued, BackupSession, BackupShare,
+    BackupSubscription, JobSource,
 };
 use foldhash::fast::RandomState;
 
@@ -47,6 +48,8 @@ enum Head {
 struct Tail {
     name: Bytes,
     is_shared: bool,
+    /// A connection is sending the queue, so nobody knows which of the `sent` copies it has sent.
+    is_connected: bool,
     copies: CowDeque<QueueEntry>,
     /// What follows `copies`. One chunk at a time is read.
     later: VecDeque<Segment>,
@@ -143,6 +146,7 @@ impl FrozenSessions {
         let tail = Tail {
             name: head.client.clone(),
             is_shared: false,
+            is_connected: session.is_connected,
             copies: queue.copies().clone(),
             later: queue.segments().cloned().collect(),
             sent: sent_end.saturating_sub(queue.first()) as usize,
@@ -184,6 +188,7 @@ impl Captured {
         let tail = Tail {
             name: share.share.clone(),
             is_shared: true,
+            is_connected: false,
             copies,
             later,
             sent: 0,
@@ -275,6 +280,12 @@ impl Tail {
     fn pop(&mut self) -> Option<BackupCopy> {
         let (copy, sent) = (self.copies.pop_front()?, self.sent > 0);
         self.sent -= usize::from(sent);
+        let is_unsent = |job: &&JobSource| job.unheard.is_empty() && !(sent && self.is_connected);
+        let job = copy.job().filter(is_unsent).map(|job| BackupJob {
+            share: job.share.clone(),
+            retain: job.retain,
+            group: 0,
+        });
         Some(BackupCopy {
             queue: self.name.clone(),
             shared: self.is_shared,
@@ -284,6 +295,7 @@ impl Tail {
             sent,
             done: copy.stage == Stage::Done,
             group: 0,
+            job: job.map(Box::new),
         })
     }
 }

@@ -129,7 +129,8 @@ impl Counts {
             Fate::Undeliverable => self.drop(Dropped::Undeliverable, 1),
             Fate::Handed => self.drop(Dropped::ShareMoved, 1),
             Fate::Abandoned => self.drop(Dropped::SessionEnd, 1),
-            Fate::Received | Fate::Returned | Fate::Refused | Fate::Accepted | Fate::Deferred => {}
+            Fate::Received | Fate::Withheld => {}
+            Fate::Returned | Fate::Refused | Fate::Accepted | Fate::Deferred => {}
         }
     }
 

@@ -67,6 +67,20 @@ impl QueueEntry {
         self
     }
 
+    pub fn set_source(&mut self, source: Option<JobSource>) {
+        self.rare = source.map(|one| Box::new(Rare::Source(one)));
+    }
+
+    /// The source of a job that can still go back to it.
+    pub fn job(&self) -> Option<&JobSource> {
+        self.source().filter(|_| self.message.is_some())
+    }
+
+    /// Tells whether this copy only holds the packet id of a job that has left the session.
+    pub fn is_left_by_job(&self) -> bool {
+        self.source().is_some() && self.message.is_none()
+    }
+
     pub fn source(&self) -> Option<&JobSource> {
         match self.rare.as_deref()? {
             Rare::Source(source) => Some(source),

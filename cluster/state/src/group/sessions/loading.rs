@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::{
-    BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, Overflow,
-    Publication, QueueLimits, RestoreReply, Subscription,
+    BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, JobSource,
+    Overflow, Publication, QueueLimits, RestoreReply, Subscription,
 };
 
 use super::queue::{Queue, QueueEntry, Stage};
@@ -100,8 +101,9 @@ impl Sessions {
                 reply.expired += 1;
                 continue;
             }
-            let counts = &mut self.counts;
-            let mut append = |queue: &mut Queue| append(queue, copy, message.as_ref(), counts);
+            let (level, counts) = (self.level, &mut self.counts);
+            let mut append =
+                |queue: &mut Queue| append(queue, copy, message.as_ref(), level, counts);
             let is_known = match copy.shared {
                 true => self.shares.change_queue(&copy.queue, append),
                 false => {
@@ -153,15 +155,25 @@ fn append(
     queue: &mut Queue,
     record: &BackupCopy,
     message: Option<&Arc<Stored>>,
+    level: FeatureLevel,
     counts: &mut Counts,
 ) {
+    let knows_jobs = level >= FeatureLevel::UNSENT_JOBS && message.is_some();
+    let job = record.job.as_ref().filter(|_| knows_jobs);
+    let source = job.map(|job| JobSource {
+        // A copy does not keep the log entry in memory.
+        share: Bytes::copy_from_slice(&job.share),
+        group: job.group,
+        retain: job.retain,
+        ..JobSource::default()
+    });
     let mut copy = QueueEntry {
         message: message.cloned(),
         qos: record.qos as u8,
         retain: record.retain,
         stage: Stage::Waiting,
-        is_assigned: false,
-        ..QueueEntry::with_ids(&record.subscription_ids)
+        is_assigned: job.is_some(),
+        ..QueueEntry::with_ids(&record.subscription_ids).with_source(source)
     };
     let last = queue.last();
     match (message, last.map(|last| &last.message)) {

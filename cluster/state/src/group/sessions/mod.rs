@@ -58,7 +58,7 @@ pub(super) use slots::Slots;
 use smallvec::SmallVec;
 pub use subscriptions::parse;
 use subscriptions::{Entry, Subscriptions};
-pub use unsent_jobs::GOES_BACK;
+pub use unsent_jobs::{GOES_BACK, Reporter};
 pub use watch::Watch;
 use watch::Watches;
 
@@ -255,16 +255,16 @@ impl Sessions {
     pub fn settle(
         &mut self,
         number: SessionNo,
-        epoch: u64,
+        from: Reporter,
         runs: &[SettledRun],
     ) -> Option<Arc<[u8]>> {
         let session = self.all.get_mut(number.0);
-        let session = session.filter(|session| session.since <= epoch)?;
+        let session = session.filter(|session| session.since <= from.epoch)?;
         self.sums.subtract(Sums::of(session));
         let had_more = session.queue.sendable_end(&session.limits) < session.queue.end();
         let jobs = Vec::from_iter(
             runs.iter()
-                .flat_map(|run| session.settle(run, &mut self.counts)),
+                .flat_map(|run| session.settle(run, from, &mut self.counts)),
         );
         self.sums.add(Sums::of(session));
         self.paging.note(number.0, session);

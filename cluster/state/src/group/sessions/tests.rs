@@ -81,9 +81,13 @@ fn settle(sessions: &mut Sessions, number: SessionNo, first: u64, count: u32, fa
         fate: fate.into(),
     };
     let before = *sessions.counts();
-    let _ = sessions.settle(number, 0, &[run]);
+    let from = |epoch| Reporter {
+        epoch,
+        is_current: true,
+    };
+    let _ = sessions.settle(number, from(0), &[run]);
     assert_eq!(*sessions.counts(), before, "the ack is for an old session");
-    let _ = sessions.settle(number, 1, &[run]);
+    let _ = sessions.settle(number, from(1), &[run]);
     sessions.check_invariants();
 }
 

@@ -27,6 +27,8 @@ impl GroupState {
                 self.keep(close.client.clone(), newer);
             }
             // The previous owner's Close arrives after the Open that took over its client.
+            let session = self.clients.get(&close.client).and_then(|one| one.session);
+            self.sessions.heard(session, close.epoch, close.sent_end);
             let (client, epoch) = (&close.client, close.epoch);
             // If the broker disconnected the client, the reconnect cancels the will.
             let discard = close.discard_will || close.will_after_s.is_some();
@@ -44,6 +46,9 @@ impl GroupState {
         client.will_after_s = close.will_after_s.filter(|_| client.will.is_some());
         client.hold_will(close.ended_index, close.ended_ms);
         if let Some(number) = client.session {
+            self.await_report(&client);
+            self.sessions
+                .heard(Some(number), close.epoch, close.sent_end);
             self.sessions.disconnect(number, close.sent_end);
         }
         if close.unsettled {
@@ -70,6 +75,9 @@ impl GroupState {
             self.keep_will_topic_ordered(id, &client);
             client.hold_will(offline.ended_index, offline.ended_ms);
             if let Some(number) = client.session {
+                // No report will come.
+                self.await_report(&client);
+                self.sessions.heard(Some(number), epoch, Some(u64::MAX));
                 self.sessions.disconnect(number, None);
                 // Some nodes may not know yet that the owner is gone, and may still accept its messages.
                 client.unsettled_until_ms = self.time_ms + FENCED_MS;
@@ -113,6 +121,7 @@ impl GroupState {
             return false;
         };
         self.note_disconnected(id, &mut client, PURGED, effects);
+        self.await_report(&client);
         self.sink_delivered.remove(id);
         // Hold the will, because the owner may be about to report a DISCONNECT.
         let owner = client.owner();

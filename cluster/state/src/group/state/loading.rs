@@ -105,6 +105,8 @@ impl GroupState {
                 self.sessions.end(number, self.index);
             }
         }
+        // The next attempt loads these jobs again.
+        self.sessions.drop_unsent_jobs();
         if ids.is_empty() {
             let (shares, counts) = self.sessions.shares_mut();
             shares.clear(counts);

@@ -42,6 +42,7 @@ impl GroupState {
             ..OpenReply::default()
         };
         if let Some(mut old) = self.remove(&open.client) {
+            self.await_report(&old);
             let reason = self.takeover_reason(from, &old);
             self.note_disconnected(&open.client, &mut old, reason, effects);
             // A connection of another user is not a reconnect, so it must not cancel a postponed will.

@@ -15,7 +15,9 @@ use flotte_proto::{
 use super::{Effects, GroupState, end_due};
 use crate::group::clients::Client;
 use crate::group::outbox::{Held, OutboxEntry};
-use crate::group::sessions::{Backlog, BacklogSum, EndedBacklog, Expiry, SessionNo, To, parse};
+use crate::group::sessions::{
+    Backlog, BacklogSum, EndedBacklog, Expiry, Reporter, SessionNo, To, parse,
+};
 use crate::group::{QueueOwner, QueueRules};
 
 impl GroupState {
@@ -62,6 +64,13 @@ impl GroupState {
                 has_expired: true,
                 messages,
             });
+        }
+    }
+
+    /// Call it when a connection ends, before its session changes. Until its Close, it may have sent any job in its window.
+    pub(super) fn await_report(&mut self, client: &Client) {
+        if let Some(number) = client.session {
+            self.sessions.await_report(number, client.epoch);
         }
     }
 
@@ -241,10 +250,15 @@ impl GroupState {
             if client.is_none_or(|client| client.epoch != one.epoch) {
                 reply.elsewhere.push(place);
             }
+            self.sessions.heard_refusals(one.epoch, &one.runs);
             if let Some(client) = client
                 && let Some(number) = client.session
             {
-                let updates = self.sessions.settle(number, one.epoch, &one.runs);
+                let from = Reporter {
+                    epoch: one.epoch,
+                    is_current: client.epoch == one.epoch && client.is_connected(),
+                };
+                let updates = self.sessions.settle(number, from, &one.runs);
                 effects.updates.extend(updates);
                 if client.epoch == one.epoch {
                     self.sessions.handle_replayed(number, &one.replayed);

@@ -34,8 +34,13 @@ pub struct Jobs {
     sinks: BTreeMap<(usize, Option<usize>), Sink>,
     /// The QoS 2 jobs that a leader has tried to move into the current session of each client.
     moved: BTreeMap<usize, BTreeSet<usize>>,
-    /// The jobs that a share may lose: they were in a session that ended, or a node held them for a client that unsubscribed.
+    /// The jobs that a share may lose: a node held them for a client that unsubscribed, or they were in a session that ended
+    /// before the newest level.
     excused: BTreeSet<usize>,
+    /// The jobs that a session has refused or ended with. They are lost only if they were written, or if the leader gave them up.
+    left: BTreeSet<usize>,
+    /// The jobs that a node has written to a connection.
+    pub written: BTreeSet<usize>,
     /// The first job of the stretch without faults in which all members are equally fast.
     pub steady_from: Option<usize>,
     pub counts: JobCounts,
@@ -76,6 +81,10 @@ pub struct JobCounts {
     pub moves_refused: u64,
     /// A session has given an unsent job back.
     pub went_back: u64,
+    /// A connection has refused a job.
+    pub refused: u64,
+    /// The leader has dropped a job, because a connection did not report whether it had sent it.
+    pub given_up: u64,
     /// The leader took a member offline whose node was gone.
     pub members_died: u64,
     /// The leader removed a member whose session had ended.
@@ -90,7 +99,7 @@ pub struct JobCounts {
 }
 
 impl JobCounts {
-    pub fn named(&self) -> [(&'static str, u64); 14] {
+    pub fn named(&self) -> [(&'static str, u64); 16] {
         [
             ("qos2_received", self.qos2_received),
             ("repeats_elsewhere", self.repeats_elsewhere),
@@ -100,6 +109,8 @@ impl JobCounts {
             ("reassigned", self.reassigned),
             ("moves_refused", self.moves_refused),
             ("went_back", self.went_back),
+            ("refused", self.refused),
+            ("given_up", self.given_up),
             ("members_died", self.members_died),
             ("members_removed", self.members_removed),
             ("ordered", self.ordered),
@@ -143,10 +154,22 @@ impl Jobs {
         self.excused.insert(job);
     }
 
-    /// A clean start has ended the client's previous session. No other member may get its QoS 2 jobs [MQTT-4.8.2-5].
+    /// A clean start has ended the client's previous session. No other member may get the QoS 2 jobs that it sent [MQTT-4.8.2-5].
     pub fn session_began(&mut self, client: usize) {
-        self.excused
-            .extend(self.moved.remove(&client).unwrap_or_default());
+        let jobs = self.moved.get(&client).into_iter().flatten();
+        match self.is_newest {
+            true => self.left.extend(jobs),
+            false => self.excused.extend(jobs),
+        }
+        self.moved.remove(&client);
+    }
+
+    /// Decides whether a connection refuses a job. Most written jobs are sent again, so that the rules for repeats are judged too.
+    pub fn may_refuse(&mut self, job: usize) -> bool {
+        let is_refused = !self.written.contains(&job) || job.is_multiple_of(3);
+        self.left.extend(is_refused.then_some(job));
+        self.counts.refused += u64::from(is_refused);
+        is_refused
     }
 
     /// Notes the commands of a committed entry.
@@ -267,11 +290,16 @@ impl Jobs {
     }
 
     fn check_delivered(&self) -> Result<(), Violation> {
+        let mut given_up = 0..self.counts.given_up;
         for ((filter, client), sink) in &self.sinks {
             let owed = self.acked.range(sink.owed_from.unwrap_or(usize::MAX)..);
             let mut owed = owed.filter(|job| self.all[**job].filter == *filter);
-            let is_lost =
-                |job: &&usize| !sink.received.contains_key(job) && !self.excused.contains(job);
+            let is_lost = |job: &&usize| {
+                let mut is_unsure = || self.written.contains(job) || given_up.next().is_some();
+                !(sink.received.contains_key(job)
+                    || self.excused.contains(job)
+                    || self.left.contains(job) && is_unsure())
+            };
             if let Some(job) = owed.find(is_lost) {
                 let text = FILTERS[*filter].text;
                 return Err((
@@ -397,6 +425,9 @@ impl Oracle {
         // A job that goes back gets both copies again.
         let again = 2 * jobs.counts.went_back;
         let unseen = ended + again + jobs.excused.difference(&received).count() as u64;
+        // A refusal may add a copy that holds the packet id. A job that has left a session may end with both of its copies.
+        let left = jobs.left.difference(&received).count() as u64;
+        let unseen = unseen + jobs.counts.refused + 2 * left;
         if accepted < seen || accepted > seen + unseen {
             let what = format!("{accepted} copies were accepted, {seen} came and {unseen} ended");
             return Err(("P8", what));

@@ -9,6 +9,7 @@ mod cold;
 mod dropping;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
+mod jobs;
 mod paging;
 mod parked;
 mod size;
@@ -282,7 +283,7 @@ impl Queue {
             self.unreceived -= u32::from(copy.is_unreceived());
             let message = copy.message.take();
             (copy.id, copy.rare) = (0, None);
-            if fate == Fate::Received {
+            if matches!(fate, Fate::Received | Fate::Withheld) {
                 copy.stage = Stage::Received;
             } else {
                 copy.stage = Stage::Done;

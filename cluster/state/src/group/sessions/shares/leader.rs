@@ -47,7 +47,7 @@ impl Shares {
                         share: Bytes::copy_from_slice(one.share.as_bytes()),
                         group: group.0,
                         retain,
-                        key: 0,
+                        ..JobSource::default()
                     })),
                 }),
                 share: Bytes::new(),

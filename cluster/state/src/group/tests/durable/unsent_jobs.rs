@@ -1,6 +1,6 @@
 //! QoS 2 jobs that go back from a session to their shared queue.
 
-use flotte_proto::{JoinShare, LeaveShare, Moved, MovedCopy};
+use flotte_proto::{JoinShare, LeaveShare, Moved, MovedCopy, RestoreStep};
 
 use super::*;
 
@@ -21,6 +21,13 @@ fn job(number: u32) -> Enqueue {
         message: Some(job),
         share: SHARE.into(),
         ..Enqueue::default()
+    }
+}
+
+fn clean() -> Open {
+    Open {
+        clean: true,
+        ..durable("m")
     }
 }
 
@@ -120,8 +127,9 @@ fn only_a_job_that_no_connection_has_sent_goes_back() {
         let (mut rig, epoch) = Rig::with_moved_jobs();
         rig.close_member(epoch, Some(2));
         let epoch = rig.open(B, durable("m")).epoch;
-        rig.settle_moved(epoch, 0, 1, Fate::Received);
-        rig.settle_moved(epoch, 0, 4, fate);
+        rig.settle_moved(epoch, 0, 2, Fate::Withheld);
+        rig.settle_moved(epoch, 0, 1, fate);
+        rig.settle_moved(epoch, 2, 2, fate);
         rig.settle_moved(epoch, 4, 1, Fate::Expired);
         assert_eq!(rig.payloads_going_back(), ["2", "3"]);
         rig.send_back();
@@ -131,6 +139,27 @@ fn only_a_job_that_no_connection_has_sent_goes_back() {
         rig.settle_moved(epoch, 5, 2, fate);
         rig.send_back();
         assert_eq!(rig.shared_jobs(), 4);
+    }
+}
+
+#[test]
+fn a_backup_keeps_which_jobs_can_go_back() {
+    for (sent_end, unsent) in [(None, &["5", "6"][..]), (Some(4), &["4", "5", "6"])] {
+        let (mut old, epoch) = Rig::with_moved_jobs();
+        if sent_end.is_some() {
+            old.close_member(epoch, sent_end);
+        }
+        let mut rig = Rig::default();
+        for attempt in [1, 2] {
+            rig.step(attempt, RestoreStep::Begin);
+            rig.step(attempt, RestoreStep::Clear);
+            rig.step(attempt, RestoreStep::Clear);
+            rig.load(attempt, &old.backup());
+        }
+        rig.step(2, RestoreStep::Seal);
+        rig.step(2, RestoreStep::Finish);
+        rig.open(B, clean());
+        assert_eq!(rig.payloads_going_back(), unsent);
     }
 }
 
@@ -165,14 +194,77 @@ fn a_job_gets_a_new_key_after_a_recovery() {
 }
 
 #[test]
+fn the_order_of_open_close_and_refusal_does_not_matter() {
+    for is_close_first in [true, false] {
+        let (mut rig, old) = Rig::with_moved_jobs();
+        let new = rig.open(B, durable("m")).epoch;
+        if is_close_first {
+            rig.close_member(old, Some(2));
+        }
+        rig.settle_moved(new, 0, 4, Fate::Withheld);
+        if !is_close_first {
+            assert!(rig.going_back().is_empty());
+            rig.close_member(old, Some(2));
+        }
+        assert_eq!(rig.payloads_going_back(), ["2", "3"]);
+        rig.send_back();
+        assert_eq!(rig.depth("m"), Some(7), "the packet ids are not free yet");
+        rig.settle_moved(new, 0, 3, Fate::Denied);
+        rig.close_member(new, Some(4));
+        rig.open(A, clean());
+        assert_eq!(rig.payloads_going_back(), ["4", "5", "6"]);
+        let lost = (rig.dropped_for("denied"), rig.dropped_for("session_end"));
+        assert_eq!(lost, (2, 0));
+    }
+}
+
+#[test]
+fn a_job_waits_for_each_connection_that_may_have_sent_it() {
+    let (mut rig, first) = Rig::with_moved_jobs();
+    let second = rig.open(B, durable("m")).epoch;
+    let third = rig.open(B, durable("m")).epoch;
+    // The third connection may be sending this job.
+    rig.settle_moved(second, 1, 1, Fate::Withheld);
+    assert!(!rig.state.sessions().has_jobs_going_back());
+    rig.settle_moved(third, 0, 4, Fate::Withheld);
+    rig.close_member(first, Some(1));
+    assert_eq!(rig.payloads_going_back(), ["1"]);
+    rig.close_member(second, None);
+    assert_eq!(rig.payloads_going_back(), ["1"]);
+    rig.close_member(second, Some(3));
+    assert_eq!(rig.payloads_going_back(), ["1", "3"]);
+    assert_eq!(rig.dropped_for("denied"), 2);
+}
+
+#[test]
+fn a_refusal_counts_also_after_the_session_has_ended() {
+    let (mut rig, epoch) = Rig::with_moved_jobs();
+    rig.open(B, clean());
+    rig.settle_moved(epoch, 1, 2, Fate::Denied);
+    rig.close_member(epoch, Some(5));
+    assert_eq!(rig.payloads_going_back(), ["5", "6", "1", "2"]);
+}
+
+#[test]
+fn the_leader_drops_only_the_jobs_that_still_wait_for_a_report() {
+    let (mut rig, epoch) = Rig::with_moved_jobs();
+    rig.open(B, clean());
+    let keys = Vec::from_iter(rig.state.sessions().unheard_jobs());
+    assert_eq!(keys.len(), 5);
+    rig.report_move(keys[3], false, true);
+    rig.close_member(epoch, Some(3));
+    rig.report_move(keys[4], false, true);
+    assert_eq!(rig.payloads_going_back(), ["5", "6", "4"]);
+    assert_eq!(rig.dropped_for("session_end"), 4);
+}
+
+#[test]
 fn a_session_that_ends_gives_its_unsent_jobs_back() {
-    let clean = || Open {
-        clean: true,
-        ..durable("m")
-    };
-    let (mut rig, _) = Rig::with_moved_jobs();
+    let (mut rig, epoch) = Rig::with_moved_jobs();
     rig.open(B, clean());
     assert_eq!(rig.payloads_going_back(), ["5", "6"], "beyond the window");
+    rig.close_member(epoch, Some(4));
+    assert_eq!(rig.payloads_going_back(), ["5", "6", "4"]);
 
     let (mut rig, epoch) = Rig::with_moved_jobs();
     rig.close_member(epoch, Some(4));

@@ -50,6 +50,9 @@ pub struct Client {
 /// A node writes a packet to a connection.
 pub fn send(ctx: &mut Ctx, conn: usize, packet: Packet) {
     ctx.note(|| format!("conn {conn} is sent {packet:?}"));
+    if let Packet::Publish { job, .. } = packet {
+        ctx.oracle.jobs.written.insert(job);
+    }
     let client = ctx.conns[conn].client;
     ctx.job_clients[client].unread.push((conn, packet));
 }

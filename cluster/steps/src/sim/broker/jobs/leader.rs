@@ -50,7 +50,7 @@ impl Process {
         let (state, routes) = (self.group(group)?, self.meta().routes());
         let all = state.sessions().shares();
         let (mut moves, mut former, mut changes) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut unrouted, mut asked) = (Vec::new(), Vec::new());
+        let (mut unrouted, mut asked, mut unheard) = (Vec::new(), Vec::new(), None);
         if std::mem::replace(&mut leading.index, state.index()) != state.index() {
             moves = leading
                 .duties
@@ -68,6 +68,7 @@ impl Process {
         }
         if leading.next_look <= ctx.now {
             leading.next_look = ctx.now + LOOK_EVERY;
+            unheard = leading.duties.poll_unheard(state.sessions());
             former = leading.duties.poll_absent(all);
             former.retain(|member| {
                 let its_group = self.readable(ctx, group_of(ctx, &member.client));
@@ -88,6 +89,10 @@ impl Process {
         *self.share_duties(group) = leading;
         for one in moves {
             self.move_job(ctx, group, one);
+        }
+        if let Some(dropped) = unheard {
+            ctx.oracle.jobs.counts.given_up += dropped.copies.len() as u64;
+            self.propose_session::<()>(ctx, group, Command::Moved(dropped), ignore);
         }
         for (order, route) in unrouted {
             self.route_lanes(ctx, group, &order, &route);

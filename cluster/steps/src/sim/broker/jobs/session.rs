@@ -317,9 +317,10 @@ impl Process {
             for copy in &page {
                 let (stage, delivery) = delivery_of(copy);
                 // A connection may not read the jobs that earlier ones have left, and loses the right to a few others.
-                let is_refused = stage == Stage::New
-                    && can_go_back(&delivery, ctx)
-                    && (copy.sequence < *inherited_end || ctx.rng.percent(2));
+                let is_inherited = copy.sequence < *inherited_end;
+                let job = job_that_can_go_back(&delivery, ctx);
+                let job = job.filter(|_| is_inherited || ctx.rng.percent(2));
+                let is_refused = job.is_some_and(|job| ctx.oracle.jobs.may_refuse(job));
                 let void = is_refused.then_some(Settled::Dropped(DropReason::Denied));
                 outbound.enqueue_stored(copy.sequence, stage, void, delivery);
             }
@@ -333,6 +334,7 @@ impl Process {
         let fate = |(sequence, settled)| match settled {
             Settled::Delivered | Settled::Written => (sequence, Fate::Delivered),
             Settled::Received => (sequence, Fate::Received),
+            Settled::Withheld => (sequence, Fate::Withheld),
             Settled::Dropped(_) => (sequence, Fate::Denied),
             Settled::Expired => unreachable!("no job expires"),
         };
@@ -351,10 +353,11 @@ impl Process {
     }
 }
 
-/// Tells whether a copy of a session comes from a shared queue, and knows that.
-fn can_go_back(copy: &Delivery, ctx: &Ctx) -> bool {
-    let job = job_of(&copy.message.payload).map(|number| ctx.oracle.jobs.job(number));
-    ctx.oracle.jobs.is_newest && job.is_some_and(|job| FILTERS[job.filter].strategy.is_some())
+/// The job in a copy of a session, if the copy comes from a shared queue and knows that.
+fn job_that_can_go_back(copy: &Delivery, ctx: &Ctx) -> Option<usize> {
+    let jobs = &ctx.oracle.jobs;
+    let is_shared = |job: &usize| FILTERS[jobs.job(*job).filter].strategy.is_some();
+    job_of(&copy.message.payload).filter(|job| jobs.is_newest && is_shared(job))
 }
 
 pub(super) fn delivery_of(copy: &QueuedCopy) -> (Stage, Delivery) {
