@@ -104,7 +104,12 @@ fn queued(queued: &BackupQueued) -> Checked {
         let is_valid = copy.qos <= 2 && ids.all(|id| (1..=ID_MAX).contains(id));
         // The queue of a shared subscription is restored as if it had given nothing to a member.
         let waits = queued.message.is_some() && !copy.sent;
-        require(is_valid && (waits || !copy.shared), "a queued message")
+        require(is_valid && (waits || !copy.shared), "a queued message")?;
+        copy.job.iter().try_for_each(|job| {
+            let is_in_session = queued.message.is_some() && !copy.shared && copy.qos == 2;
+            let has_queue = filter(&job.share)?.share.is_some();
+            require(is_in_session && has_queue, "the job of a worker")
+        })
     })
 }
 

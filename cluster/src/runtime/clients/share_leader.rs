@@ -102,6 +102,10 @@ impl GroupLeader {
         let now = self.replica.machine.time().now_ms();
         let next = {
             let state = self.replica.machine.read();
+            // Another group may still be loading, and would not take a job.
+            if state.is_restoring() {
+                return;
+            }
             let group_of = |client: &[u8]| self.incarnation.group_of(client);
             in_flight
                 .duties

@@ -101,9 +101,15 @@ impl Sessions {
                 reply.expired += 1;
                 continue;
             }
-            let (level, counts) = (self.level, &mut self.counts);
-            let mut append =
-                |queue: &mut Queue| append(queue, copy, message.as_ref(), level, counts);
+            let entry = entry_of(copy, message.as_ref(), self.level);
+            if entry.job().is_some() && session_of(&copy.queue).is_none() {
+                // The session of its worker was left out.
+                self.counts.accepted += 1;
+                self.send_back(entry);
+                continue;
+            }
+            let counts = &mut self.counts;
+            let append = |queue: &mut Queue| append(queue, copy, entry, counts);
             let is_known = match copy.shared {
                 true => self.shares.change_queue(&copy.queue, append),
                 false => {
@@ -151,13 +157,7 @@ fn stored(
     ))
 }
 
-fn append(
-    queue: &mut Queue,
-    record: &BackupCopy,
-    message: Option<&Arc<Stored>>,
-    level: FeatureLevel,
-    counts: &mut Counts,
-) {
+fn entry_of(record: &BackupCopy, message: Option<&Arc<Stored>>, level: FeatureLevel) -> QueueEntry {
     let knows_jobs = level >= FeatureLevel::UNSENT_JOBS && message.is_some();
     let job = record.job.as_ref().filter(|_| knows_jobs);
     let source = job.map(|job| JobSource {
@@ -167,16 +167,19 @@ fn append(
         retain: job.retain,
         ..JobSource::default()
     });
-    let mut copy = QueueEntry {
+    QueueEntry {
         message: message.cloned(),
         qos: record.qos as u8,
         retain: record.retain,
         stage: Stage::Waiting,
         is_assigned: job.is_some(),
         ..QueueEntry::with_ids(&record.subscription_ids).with_source(source)
-    };
-    let last = queue.last();
-    match (message, last.map(|last| &last.message)) {
+    }
+}
+
+fn append(queue: &mut Queue, record: &BackupCopy, mut copy: QueueEntry, counts: &mut Counts) {
+    let (last, is_sent) = (queue.last(), record.sent || copy.message.is_none());
+    match (&copy.message, last.map(|last| &last.message)) {
         // A queue holds a message once.
         (Some(new), Some(Some(last))) if Arc::ptr_eq(new, last) => return,
         (Some(_), _) => drop(queue.push(copy, &UNLIMITED, false, FeatureLevel::FIRST, 0, counts)),
@@ -191,7 +194,7 @@ fn append(
             queue.append(copy, counts);
         }
     }
-    if record.sent || message.is_none() {
+    if is_sent {
         queue.note_sent(queue.end());
     }
 }

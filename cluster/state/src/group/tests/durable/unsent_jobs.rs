@@ -1,5 +1,6 @@
 //! QoS 2 jobs that go back from a session to their shared queue.
 
+use flotte_proto::backup_record::Record;
 use flotte_proto::{JoinShare, LeaveShare, Moved, MovedCopy, RestoreStep};
 
 use super::*;
@@ -161,6 +162,24 @@ fn a_backup_keeps_which_jobs_can_go_back() {
         rig.open(B, clean());
         assert_eq!(rig.payloads_going_back(), unsent);
     }
+}
+
+#[test]
+fn a_restore_keeps_the_unsent_jobs_of_a_session_that_has_expired() {
+    let (mut old, epoch) = Rig::with_moved_jobs();
+    old.close_member(epoch, Some(5));
+    let mut rig = Rig::default();
+    rig.now_ms += 50_000;
+    let mut records = old.backup();
+    for record in &mut records {
+        if let Record::Session(session) = record {
+            session.expiry_s = 1;
+        }
+    }
+    rig.step(1, RestoreStep::Begin);
+    let replies = rig.load(1, &records);
+    assert_eq!(replies.iter().map(|one| one.displaced).sum::<u32>(), 5);
+    assert_eq!(rig.payloads_going_back(), ["5", "6"]);
 }
 
 #[test]
