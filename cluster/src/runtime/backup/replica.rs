@@ -117,23 +117,15 @@ async fn watch(node: &Node, capture: Arc<Capture>) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits for the jobs that are in no session. Their shared queues must have seen them before the next step. Later ones do not count.
+/// Waits for the jobs that are on their way back now. Their shared queues must have seen them before the next step. A job that
+/// waits for a report counts as sent, as it does in the window of a connection.
 async fn until_jobs_are_back(machine: &GroupMachine) -> Result<(), String> {
-    let (left, mut heard) = (machine.read().sessions().last_unsent_key(), None);
-    until_enqueued(|| {
-        let state = machine.read();
-        let sessions = state.sessions();
-        let is_beyond = |first: Option<u64>, last: Option<u64>| first.is_none() || first > last;
-        // A job gets a new key when its report comes.
-        if heard.is_none() && is_beyond(sessions.unheard_jobs().next(), left) {
-            heard = Some(sessions.last_unsent_key());
-        }
-        heard.is_some_and(|last| is_beyond(sessions.first_going_back(), last))
-    })
-    .await
+    let last = machine.read().sessions().keys_going_back().last();
+    let first = || machine.read().sessions().keys_going_back().next();
+    until_enqueued(|| first().is_none_or(|key| Some(key) > last)).await
 }
 
-async fn until_enqueued(mut is_done: impl FnMut() -> bool) -> Result<(), String> {
+async fn until_enqueued(is_done: impl Fn() -> bool) -> Result<(), String> {
     let began = Instant::now();
     while !is_done() {
         if began.elapsed() > ENQUEUED_WITHIN {

@@ -220,15 +220,10 @@ impl Sessions {
         waiting.map(|job| job.key)
     }
 
-    /// The lowest key of a job that is on its way back.
-    pub fn first_going_back(&self) -> Option<u64> {
-        let first = self.left_jobs().find(|job| job.unheard.is_empty());
-        first.map(|job| job.key)
-    }
-
-    /// The highest key of a job that is on its way back, or waits for a report.
-    pub fn last_unsent_key(&self) -> Option<u64> {
-        self.left_jobs().last().map(|job| job.key)
+    /// The keys of the jobs that are on their way back, in ascending order.
+    pub fn keys_going_back(&self) -> impl Iterator<Item = u64> {
+        let unsent = self.left_jobs().filter(|job| job.unheard.is_empty());
+        unsent.map(|job| job.key)
     }
 
     /// The jobs that go back, starting at key `from`. Each item is a key, a group, and the command that the leader has to propose there.
@@ -241,7 +236,7 @@ impl Sessions {
         let jobs = self.unsent_jobs.resident();
         let jobs = jobs.filter_map(|job| job.source().zip(job.message.as_ref()));
         let jobs = jobs.filter(|(source, _)| source.unheard.is_empty());
-        let floor = self.first_going_back().unwrap_or(0);
+        let floor = self.keys_going_back().next().unwrap_or(0);
         let new = jobs.skip_while(move |(source, _)| source.key < from);
         new.map_while(move |(source, stored)| {
             // A read error stops the node.
