@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from backend import beside_others
 from brokers import Broker, CannotMeasure, accepts_clients, free_addresses, three
 from load import Bench, Figure, Side, progress
 from peers import PEERS, peer_of, write
@@ -116,4 +117,18 @@ def beside(bench: Bench, name: str) -> list[Figure]:
               for share in ("p50", "p99"))]
 
 
-MEASUREMENTS = {f"durable-{name}": partial(beside, name=name) for name in RIVALS}
+def backend_beside_nats(bench: Bench) -> list[Figure]:
+    """The load of `durable-backend`. The clusters run one after the other."""
+    try:
+        with three_of(RIVALS["nats"], program_of(bench, "nats")) as members:
+            theirs = beside_others(bench, members)
+        with three(bench.broker) as members:
+            ours = beside_others(bench, members)
+    except OSError as error:
+        raise CannotMeasure(f"the backend or one of its subscribers: {error}") from error
+    return [Figure("backend beside NATS, with 1k/s of others", "per s", ours.per_s, other=theirs.per_s),
+            Figure("  PUBACK, median", "ms", ours.median_ms, other=theirs.median_ms),
+            Figure("  PUBACK, p99", "ms", ours.p99_ms, other=theirs.p99_ms)]
+
+
+MEASUREMENTS = {**{f"durable-{name}": partial(beside, name=name) for name in RIVALS}, "backend-nats": backend_beside_nats}
