@@ -73,13 +73,20 @@ impl ByteStr {
     }
 }
 
+/// Like `any`, for a byte that valid input lacks. Without an early exit, the loop checks many bytes at once.
+#[inline]
+pub(crate) fn has_byte(text: &str, is_meant: impl Fn(u8) -> bool) -> bool {
+    let hits = text.bytes().map(|byte| u8::from(is_meant(byte)));
+    hits.fold(0, |all, hit| all | hit) != 0
+}
+
 /// `str` guarantees well-formed UTF-8 [MQTT-1.5.4-1]. U+FEFF is kept unchanged [MQTT-1.5.4-3].
 fn check_text(text: &str) -> Result<(), TextError> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(TextError::TooLong(text.len()));
     }
     // [MQTT-1.5.4-2]
-    if text.as_bytes().contains(&0) {
+    if has_byte(text, |byte| byte == 0) {
         return Err(TextError::Nul);
     }
     Ok(())

@@ -49,7 +49,7 @@ pub use flotte_cluster_state::group::{
     Backlog, Counts, EndedBacklog, Expiry, LaneView, NEVER_S, OrderedTopics, OutboxEntry,
     QueueOwner, QueueWatcher, QueuedCopy, ShareQueue, Stored, WIDE_WINDOW_MIN, slot_of_publisher,
 };
-use flotte_cluster_state::meta::{Destinations, Retained, ShareMembers, TopicOwner};
+use flotte_cluster_state::meta::{Branch, Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
 pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
@@ -182,10 +182,10 @@ impl Cluster {
         self.node.identity.cluster_id()
     }
 
-    /// Changes whenever a route that this topic might match changes. Read it before [`Cluster::destinations`].
+    /// Changes whenever a route that a topic of this branch might match changes. Read it before [`Cluster::destinations`].
     #[inline]
-    pub fn route_epoch(&self, topic: &str) -> u64 {
-        self.node.meta.epochs().of_topic(topic)
+    pub fn route_epoch(&self, branch: Branch) -> u64 {
+        self.node.meta.epochs().of(branch)
     }
 
     /// The remote destinations of a topic, and its owner if it is a device topic. The destinations may include this node, and

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use flotte_cluster::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster::meta::{ShareMembers, ShareTarget, TopicOwner};
+use flotte_cluster::meta::{Branch, ShareMembers, ShareTarget, TopicOwner};
 use flotte_cluster::sinks::MatchedLane;
 use flotte_mqtt::ClientId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
@@ -260,9 +260,10 @@ impl Router {
             return Arc::new(self.matched(topic, publisher));
         }
         // Read the epochs before matching, so that a concurrent change invalidates the entry.
+        let branch = Branch::of(topic.as_str());
         let epochs = Epochs {
-            local: self.epochs.of_topic(topic.as_str()),
-            routes: self.cluster.route_epoch(topic.as_str()),
+            local: self.epochs.of(branch),
+            routes: self.cluster.route_epoch(branch),
         };
         if let Some((cached, matched)) = topics.matches.get(topic)
             && *cached == epochs

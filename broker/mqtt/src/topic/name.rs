@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::TopicError;
-use crate::text::ByteStr;
+use crate::text::{ByteStr, has_byte};
 
 /// A topic name: 1 to 65,535 bytes of MQTT text without wildcards.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -16,7 +16,7 @@ impl TopicName {
             return Err(TopicError::Empty);
         }
         // [MQTT-3.3.2-2], [MQTT-4.7.1-1]
-        if text.bytes().any(|byte| byte == b'+' || byte == b'#') {
+        if has_byte(&text, |byte| byte == b'+' || byte == b'#') {
             return Err(TopicError::WildcardInName);
         }
         Ok(Self(text))

@@ -28,13 +28,26 @@ const BRANCHES: usize = 256;
 /// One step of a sweep looks at this many nodes of the tree, which takes about a millisecond.
 const SWEEP_STEP: usize = 2_000;
 
+/// The topics whose first levels have the same hash.
+#[derive(Debug, Clone, Copy)]
+pub struct Branch(usize);
+
+impl Branch {
+    #[inline]
+    pub fn of(name: &str) -> Self {
+        let mut levels = name.as_bytes().split(|byte| *byte == b'/');
+        let mut hasher = foldhash::fast::FixedState::default().build_hasher();
+        hasher.write(levels.next().unwrap_or_default());
+        Self(usize::try_from(hasher.finish() % BRANCHES as u64).unwrap_or(0))
+    }
+}
+
 /// Counts route changes per branch of the topic tree, so that cached matches of unchanged branches stay valid.
 #[derive(Debug)]
 pub struct BranchEpochs {
     branches: Box<[AtomicU64; BRANCHES]>,
     /// For filters that begin with a wildcard, and changes of all routes.
     all: AtomicU64,
-    hasher: foldhash::fast::FixedState,
 }
 
 impl Default for BranchEpochs {
@@ -43,16 +56,15 @@ impl Default for BranchEpochs {
         BranchEpochs {
             branches,
             all: AtomicU64::new(0),
-            hasher: foldhash::fast::FixedState::default(),
         }
     }
 }
 
 impl BranchEpochs {
-    /// Changes whenever a route that this topic might match changes. Read it *before* the routes.
+    /// Changes whenever a route that a topic of this branch might match changes. Read it *before* the routes.
     #[inline]
-    pub fn of_topic(&self, topic: &str) -> u64 {
-        let branch = self.branches[self.slot(topic)].load(Ordering::Acquire);
+    pub fn of(&self, branch: Branch) -> u64 {
+        let branch = self.branches[branch.0].load(Ordering::Acquire);
         branch.wrapping_add(self.all.load(Ordering::Acquire))
     }
 
@@ -60,7 +72,7 @@ impl BranchEpochs {
     pub fn touch(&self, filter: &TopicFilter) {
         let counter = match filter.as_str().as_bytes().first() {
             Some(b'+' | b'#') | None => &self.all,
-            Some(_) => &self.branches[self.slot(filter.as_str())],
+            Some(_) => &self.branches[Branch::of(filter.as_str()).0],
         };
         counter.fetch_add(1, Ordering::Release);
     }
@@ -68,14 +80,6 @@ impl BranchEpochs {
     /// Records that any route may have changed.
     pub fn touch_all(&self) {
         self.all.fetch_add(1, Ordering::Release);
-    }
-
-    #[inline]
-    fn slot(&self, name: &str) -> usize {
-        let mut levels = name.as_bytes().split(|byte| *byte == b'/');
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(levels.next().unwrap_or_default());
-        usize::try_from(hasher.finish() % BRANCHES as u64).unwrap_or(0)
     }
 }
 
@@ -315,19 +319,19 @@ mod tests {
     #[test]
     fn only_the_branch_of_a_changed_filter_gets_a_new_epoch() {
         let epochs = BranchEpochs::default();
-        let (a, b) = (epochs.of_topic("a/x"), epochs.of_topic("b/x"));
+        let (a, b) = (epochs.of(Branch::of("a/x")), epochs.of(Branch::of("b/x")));
         epochs.touch(&filter("a/+"));
-        assert_ne!(epochs.of_topic("a/y"), a);
-        assert_eq!(epochs.of_topic("b/x"), b);
+        assert_ne!(epochs.of(Branch::of("a/y")), a);
+        assert_eq!(epochs.of(Branch::of("b/x")), b);
     }
 
     #[test]
     fn a_filter_that_begins_with_a_wildcard_touches_all_branches() {
         for wild in ["+/x", "#"] {
             let epochs = BranchEpochs::default();
-            let before = epochs.of_topic("a/x");
+            let before = epochs.of(Branch::of("a/x"));
             epochs.touch(&filter(wild));
-            assert_ne!(epochs.of_topic("a/x"), before);
+            assert_ne!(epochs.of(Branch::of("a/x")), before);
         }
     }
 }

@@ -36,7 +36,7 @@ pub use bans::Bans;
 pub(crate) use commands::parse_topic;
 pub use commands::{check, read_command};
 pub use device_topics::{DeviceGroups, DevicePatterns, TopicOwner};
-pub use machine::{BranchEpochs, MetaMachine};
+pub use machine::{Branch, BranchEpochs, MetaMachine};
 pub(crate) use mixed_topics::MixedTopics;
 pub use node_wants::NodeWants;
 pub use placement::{Layout, ReplicaSet, Zone, can_take, can_take_group};
