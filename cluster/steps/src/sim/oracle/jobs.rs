@@ -39,7 +39,7 @@ pub struct Jobs {
     excused: BTreeSet<usize>,
     /// The jobs that a session has refused or ended with. They are lost only if they were written, or if the leader gave them up.
     left: BTreeSet<usize>,
-    /// The jobs that a node has written to a connection.
+    /// The jobs that a node has written to a connection, or could write when it died.
     pub written: BTreeSet<usize>,
     /// The first job of the stretch without faults in which all members are equally fast.
     pub steady_from: Option<usize>,
@@ -177,6 +177,10 @@ impl Jobs {
         for command in commands {
             match command {
                 Command::JoinShare(join) => self.disturb(&join.share),
+                Command::Offline(offline) => {
+                    let moved = client_of(&offline.client).and_then(|one| self.moved.get(&one));
+                    self.written.extend(moved.into_iter().flatten());
+                }
                 Command::SetLane(_) => self.counts.lanes_set += 1,
                 Command::LeaveShare(leave) => {
                     self.counts.members_died += u64::from(!leave.ended && leave.sent_end.is_none());
