@@ -50,8 +50,10 @@ fn promises_hold_for_qos_2_and_shares() {
         }
     }
     eprintln!("{seeds} seeds: {total:?}");
+    // A job is given up only if its worker returns between the death of its node and the Down.
+    let least = |name: &str| seeds / if name == "given_up" { 10 } else { 4 };
     assert!(
-        !super::is_long() || seeds == 1 || total.values().all(|count| *count > seeds / 4),
+        !super::is_long() || seeds == 1 || total.iter().all(|(name, count)| *count > least(name)),
         "too few events: {total:?}"
     );
 }
