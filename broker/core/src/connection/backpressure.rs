@@ -25,7 +25,7 @@ impl Connection {
             || self.is_behind_outbox()
             || self.requests.as_ref().is_some_and(|all| all.is_full())
             || self.unleased_since.is_set()
-            || self.session.inbound().lock().is_full()
+            || self.has_filled_window && self.session.inbound().lock().is_full()
     }
 
     /// Tells whether the next packet must wait for earlier publishes. A subscription change must not apply to them, and PINGRESP

@@ -129,6 +129,8 @@ pub struct Connection {
     max_qos: QoS,
     /// The socket was full at the last write.
     blocked: bool,
+    /// The last publish with a packet id made too many acknowledgements wait. Otherwise, nobody needs a lock to know that there is room.
+    has_filled_window: bool,
     /// The peer is the MQTT-SN gateway of this node, which also sends requests that MQTT has no packet for.
     is_gateway: bool,
 }

@@ -1,6 +1,7 @@
 //! Matches a topic to its receivers. Each publisher caches its matches, because publishers repeat topics.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -155,7 +156,7 @@ pub struct MatchCache {
 #[derive(Debug, Default)]
 struct Topics {
     /// Each match with the epochs of its branch at the time of matching.
-    matches: HashMap<TopicName, (Epochs, Arc<Matched>), RandomState>,
+    matches: HashMap<TopicName, (Epochs, Rc<Matched>), RandomState>,
     /// The number of targets in all matches, including matches that were replaced.
     targets: usize,
     /// Whether a match was used since the cache was last cleared.
@@ -172,7 +173,7 @@ struct Epochs {
 }
 
 impl Topics {
-    fn insert(&mut self, topic: &TopicName, epochs: Epochs, matched: &Arc<Matched>) {
+    fn insert(&mut self, topic: &TopicName, epochs: Epochs, matched: &Rc<Matched>) {
         let targets = matched.targets.len();
         if targets > TARGETS_MAX {
             // Do not cache this match: matching costs less than delivering to so many targets.
@@ -192,7 +193,7 @@ impl Topics {
         }
         self.targets += targets;
         self.matches
-            .insert(topic.compact(), (epochs, Arc::clone(matched)));
+            .insert(topic.compact(), (epochs, Rc::clone(matched)));
     }
 }
 
@@ -253,11 +254,11 @@ impl Router {
         cache: &mut MatchCache,
         topic: &TopicName,
         publisher: &ClientId,
-    ) -> Arc<Matched> {
+    ) -> Rc<Matched> {
         let topics = cache.topics.get_or_insert_default();
         if topics.bypasses > 0 {
             topics.bypasses -= 1;
-            return Arc::new(self.matched(topic, publisher));
+            return Rc::new(self.matched(topic, publisher));
         }
         // Read the epochs before matching, so that a concurrent change invalidates the entry.
         let branch = Branch::of(topic.as_str());
@@ -269,9 +270,9 @@ impl Router {
             && *cached == epochs
         {
             topics.had_hit = true;
-            return Arc::clone(matched);
+            return Rc::clone(matched);
         }
-        let matched = Arc::new(self.matched(topic, publisher));
+        let matched = Rc::new(self.matched(topic, publisher));
         topics.insert(topic, epochs, &matched);
         matched
     }
@@ -282,14 +283,14 @@ mod tests {
     use super::*;
     use crate::router::subscriptions::testing::session;
 
-    fn matched(targets: usize) -> Arc<Matched> {
+    fn matched(targets: usize) -> Rc<Matched> {
         let target = Target {
             session: session("c"),
             qos: flotte_mqtt::QoS::AtMostOnce,
             retain_as_published: false,
             ids: SmallVec::new(),
         };
-        Arc::new(Matched {
+        Rc::new(Matched {
             targets: vec![target; targets],
             ..Matched::default()
         })

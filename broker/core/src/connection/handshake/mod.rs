@@ -476,6 +476,7 @@ impl Arrival {
             unacked_since: Since::NEVER,
             requests: Default::default(),
             blocked: false,
+            has_filled_window: false,
             is_gateway: listener.is_sn(),
         }
     }

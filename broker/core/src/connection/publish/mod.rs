@@ -132,6 +132,7 @@ impl Connection {
         let (ticket, begin) = inbound
             .start(id, qos)
             .map_err(|e| End::Refused(e.reason()))?;
+        self.has_filled_window = inbound.is_full();
         if begin == Begin::Duplicate {
             inbound.complete(ticket, ReasonCode::Success);
             return Ok(None);
