@@ -78,6 +78,8 @@ stage_timing() {
 timing_tests() {
     local regex='without_blocking_others|beside_other_traffic|^large::a_paused_node|^large::a_slow_subscriber|^large::pauses::'
     ((!FLOTTE_LONG)) || regex+='|^upgrade::.*rolling|^large::|::many_retained::|::interruptions::|^hostile::many::'
+    # Each of these needs most of the files that the test process may open.
+    ((!FLOTTE_LONG)) || regex+='|::fifteen_thousand_users|::lists_of_many_clients'
     echo "$regex"
 }
 
