@@ -142,6 +142,7 @@ clauses! { Version::V311;
     behaviour_retained_live_or_replayed => retaining::retained_message_comes_live_or_replayed,
     behaviour_resubscribe_replays_all_retained => retaining::resubscribe_replays_messages_delivered_live,
     behaviour_whole_session_in_one_write => pipelining::whole_session_in_one_write,
+    behaviour_burst_without_a_window => pipelining::burst_is_answered_without_a_further_packet,
     behaviour_error_after_connect => pipelining::connect_is_answered_before_a_later_error,
     behaviour_requests_during_a_slow_replay => pipelining::requests_are_answered_during_a_slow_replay,
     behaviour_long_client_ids => connecting::long_client_ids_are_accepted,

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use flotte_tests::broker::fresh_dir;
+use flotte_tests::cluster::steady;
 use flotte_tests::{
-    Broker, Client, Launch, Version, admin, block_on, connect, figure, fresh, pingreq, publish,
-    subscribe, until,
+    Broker, Client, Cluster, Launch, Packet, Version, admin, block_on, connect, figure, fresh,
+    pingreq, publish, subscribe, until,
 };
 
 const BUSY: u8 = 0x89;
@@ -139,6 +140,37 @@ fn a_publisher_over_the_message_rate_is_throttled_and_loses_nothing() {
     });
 }
 
+/// MQTT 3.1.1 cannot tell a client its window. A paused node holds the acknowledgements back.
+#[test]
+fn a_publisher_beyond_the_receive_maximum_is_not_read_and_loses_nothing() {
+    const WINDOW: u16 = 10;
+    const MESSAGES: u16 = 100;
+    block_on(async {
+        let cluster = Cluster::start_with(|launch| {
+            steady(launch).env("FLOTTE_MQTT__RECEIVE_MAXIMUM", WINDOW)
+        });
+        let (here, paused) = (cluster.leader(), cluster.follower());
+        let mut near = cluster.client(here, Version::V5).await;
+        let mut far = cluster.client(paused, Version::V5).await;
+        near.subscribe("window", 0).await;
+        far.subscribe("window", 1).await;
+        let mut publisher = cluster.client(here, Version::V311).await;
+        cluster.nodes[paused].pause();
+        let packets = (1..=MESSAGES).map(|id| publish("window").qos1(id).payload(id.to_string()));
+        let bytes: Vec<u8> = packets.flat_map(|one| one.encode(Version::V311)).collect();
+        publisher.send_raw(&bytes).await;
+        for id in 1..=WINDOW + 1 {
+            near.take(id.to_string()).await;
+        }
+        near.fence().await;
+        cluster.nodes[paused].resume();
+        for id in 1..=MESSAGES {
+            publisher.recv_ack(4, id).await;
+            far.take(id.to_string()).await;
+        }
+    });
+}
+
 #[test]
 fn a_publisher_over_the_byte_rate_is_throttled() {
     let node = Launch::new("paced")
@@ -157,6 +189,21 @@ fn a_publisher_over_the_byte_rate_is_throttled() {
         large.publish(publish("a").qos1(2).payload("small")).await;
         assert!(began.elapsed() >= Duration::from_millis(1_900), "too fast");
         huge.expect_silence(Duration::from_millis(50)).await;
+    });
+}
+
+#[test]
+fn a_pause_as_long_as_the_keep_alive_timeout_disconnects_nobody() {
+    let node = Launch::new("paced")
+        .env("FLOTTE_LIMITS__PUBLISH_BYTES_RATE", 1_000)
+        .start();
+    block_on(async {
+        let packet = connect(fresh("c")).keep_alive(2);
+        let mut client = Client::connect(node.mqtt(), Version::V5, packet).await;
+        // The first second is a burst. The pause and the timeout both take three more.
+        let large = publish("a").qos1(1).payload(vec![b'x'; 4_000]);
+        client.publish(large).await;
+        client.fence().await;
     });
 }
 

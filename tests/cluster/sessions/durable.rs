@@ -270,6 +270,42 @@ fn queue_qos0_delivers_once_to_a_connected_client() {
     });
 }
 
+/// The large message is written by itself. All that was read behind it then goes out at once, and nothing is acknowledged.
+#[test]
+fn queued_qos_0_behind_a_large_message_needs_no_further_packet() {
+    block_on(async {
+        let node = Launch::new("qos0")
+            .env("FLOTTE_SESSION__QUEUE_QOS0", true)
+            .start();
+        let mut client = come(node.mqtt(), Version::V5, "d").await;
+        client.subscribe("t", 1).await;
+        client.leave().await;
+        let large = "x".repeat(100 << 10);
+        let small: Vec<String> = (0..500).map(|number| number.to_string()).collect();
+        let mut publisher = reconnect(node.mqtt(), Version::V311, connect("p")).await;
+        publisher
+            .publish(publish("t").qos1(1).payload("first"))
+            .await;
+        for payload in std::iter::once(&large).chain(&small) {
+            publisher.send(publish("t").payload(payload)).await;
+        }
+        publisher
+            .publish(publish("t").qos1(2).payload("last"))
+            .await;
+
+        let window = props()
+            .u32(prop::SESSION_EXPIRY, 300)
+            .u16(prop::RECEIVE_MAXIMUM, 1);
+        let packet = connect("d").resume().props(window);
+        let mut client = reconnect(node.mqtt(), Version::V5, packet).await;
+        client.take("first").await;
+        for payload in std::iter::once(&large).chain(&small) {
+            client.take(payload).await;
+        }
+        client.take("last").await;
+    });
+}
+
 #[test]
 fn qos_0_reaches_a_client_as_soon_as_it_is_back() {
     /// After this time CONNACK does not wait for the routes any more.

@@ -19,6 +19,26 @@ pub async fn whole_session_in_one_write(t: Target) {
     subscriber.take("x").await;
 }
 
+/// MQTT 3.1.1 has no Receive Maximum. The client sends thousands of publishes in one write, and then only waits for the answers.
+pub async fn burst_is_answered_without_a_further_packet(t: Target) {
+    const MESSAGES: u16 = 3_000;
+    const PUBACK: u8 = 4;
+    const PUBREC: u8 = 5;
+    let topic = fresh("b");
+    for answer in [PUBACK, PUBREC] {
+        let packets = (1..=MESSAGES).map(|id| match answer {
+            PUBACK => publish(&topic).qos1(id),
+            _ => publish(&topic).qos2(id),
+        });
+        let bytes: Vec<u8> = packets.flat_map(|one| one.encode(t.version)).collect();
+        let mut client = t.client().await;
+        client.send(bytes).await;
+        for id in 1..=MESSAGES {
+            client.recv_ack(answer, id).await;
+        }
+    }
+}
+
 /// A malformed packet follows a valid CONNECT. The broker sends CONNACK before it closes.
 pub async fn connect_is_answered_before_a_later_error(t: Target) {
     let mut client = t.dial().await;

@@ -242,7 +242,7 @@ impl Connection {
             End::Refused(code) | End::SentAway(code) | End::Unreadable(code) => match code {
                 R::KeepAliveTimeout if self.blocked => ("keep_alive", "keepalive_timeout", "the client stopped reading"),
                 R::KeepAliveTimeout => {
-                    let seconds = f64::from(self.keep_alive_ms) / 1_000.0;
+                    let seconds = self.silence_max_ms() as f64 / 1_000.0;
                     let text = format!("the client sent nothing for {seconds} s, one and a half times its keep alive");
                     return ("keep_alive", "keepalive_timeout", text);
                 }

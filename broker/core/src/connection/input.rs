@@ -20,6 +20,8 @@ struct Buffer {
     bytes: BytesMut,
     /// `bytes` has its own allocation. Otherwise it may pin a much larger one, such as the worker's read buffer.
     is_own: bool,
+    /// Decoding has stopped for a pause, and not because a packet is incomplete.
+    is_paused: bool,
 }
 
 impl Input {
@@ -42,10 +44,26 @@ impl Input {
             Some(buffer) if !buffer.bytes.is_empty() => buffer.bytes.extend_from_slice(&bytes),
             _ if bytes.is_empty() => {}
             _ => {
-                let is_own = false;
-                self.0 = Some(Box::new(Buffer { bytes, is_own }));
+                self.0 = Some(Box::new(Buffer {
+                    bytes,
+                    is_own: false,
+                    is_paused: false,
+                }));
             }
         }
+    }
+
+    pub(super) fn pause(&mut self) {
+        if let Some(buffer) = &mut self.0 {
+            buffer.is_paused = true;
+        }
+    }
+
+    /// Ends a pause. Returns whether it has left bytes to decode.
+    pub(super) fn resume(&mut self) -> bool {
+        self.0
+            .as_mut()
+            .is_some_and(|buffer| std::mem::take(&mut buffer.is_paused))
     }
 
     /// Takes the next packet, if it is complete. Call [`Input::detach`] after the last one.

@@ -79,7 +79,8 @@ enum Event {
     Requested(Result<(), ReasonCode>),
     /// The wait of a SUBSCRIBE or UNSUBSCRIBE is over.
     Released(Box<Held>),
-    Capacity,
+    /// Reading may go on after a pause.
+    Resumed,
     /// A full group has said whether it has subscribers for a publish.
     DiskChecked(Box<DiskCheck>),
 }
@@ -121,8 +122,8 @@ pub struct Connection {
     /// Pending SUBSCRIBE and UNSUBSCRIBE requests. Allocated only while there are any.
     requests: Option<Box<Requests>>,
     rare: Option<Box<Rare>>,
-    /// The keep-alive timeout; 0 disables it.
-    keep_alive_ms: u32,
+    /// 0 disables the keep-alive timeout.
+    keep_alive_s: u16,
     /// The first topic whose publishes are ordered.
     ordered_topic: Option<FirstTopic>,
     version: Version,
@@ -268,7 +269,7 @@ impl Connection {
                 .take_if(|full| full.poll_unpin(cx).is_ready())
                 .is_some()
         {
-            return Poll::Ready(Event::Capacity);
+            return Poll::Ready(Event::Resumed);
         }
         if let Poll::Ready(check) = self.poll_disk_check(cx) {
             return Poll::Ready(Event::DiskChecked(check));
@@ -284,6 +285,10 @@ impl Connection {
         }
         if !self.may_read() {
             return Poll::Pending;
+        }
+        // What a pause has left comes first. The socket may have nothing more.
+        if self.input.resume() {
+            return Poll::Ready(Event::Resumed);
         }
         let buffer = &mut *self.worker.read_buffer();
         self.socket.poll_read(cx, buffer).map(Event::Read)
@@ -346,7 +351,7 @@ impl Connection {
                 self.handle_held(*held)?;
                 self.process()
             }
-            Event::Capacity => self.process(),
+            Event::Resumed => self.process(),
             Event::DiskChecked(check) => self.finish_disk_check(*check),
         }
     }
@@ -370,7 +375,11 @@ impl Connection {
             && requests.is_idle()
         {
             let mut output = self.session.output().lock();
-            if requests.is_over(&mut output, self.worker.shared.cluster()) {
+            if requests.is_over(
+                &mut output,
+                self.session.stored(),
+                self.worker.shared.cluster(),
+            ) {
                 output.forget_replays();
                 drop(output);
                 self.requests = None;
@@ -398,7 +407,11 @@ impl Connection {
         }
         // Check the lease after every read and never cache the result: the process can be paused at any point.
         self.is_leased();
-        while !self.input.is_empty() && self.may_read() {
+        while !self.input.is_empty() {
+            if !self.may_read() {
+                self.input.pause();
+                break;
+            }
             if self.requests.is_some() {
                 match self.defer() {
                     Next::Handle => {}

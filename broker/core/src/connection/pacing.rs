@@ -73,8 +73,7 @@ impl Pacing {
 impl Connection {
     /// Call when the client has filled its smallest window.
     pub(super) fn begin_pacing(&mut self) {
-        // The timeout is one and a half times the keep alive.
-        let pacing = Pacing::new(self.keep_alive_ms / 1_500, self.worker.wheel.now_ms());
+        let pacing = Pacing::new(self.keep_alive_s.into(), self.worker.wheel.now_ms());
         self.rare.get_or_insert_default().pacing = Some(Box::new(pacing));
     }
 

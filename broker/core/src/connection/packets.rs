@@ -178,9 +178,9 @@ impl Connection {
             // The client's pings are not read now. Only a write shows whether the client is alive.
             self.resume_writing();
         }
-        if self.keep_alive_ms > 0
+        if self.keep_alive_s > 0
             && self.must_keep_alive()
-            && now >= self.last_read_ms + u64::from(self.keep_alive_ms)
+            && now >= self.last_read_ms + self.silence_max_ms()
         {
             // [MQTT-3.1.2-22]
             return Err(End::Refused(ReasonCode::KeepAliveTimeout));
@@ -202,6 +202,11 @@ impl Connection {
             return Err(End::Refused(ReasonCode::ImplementationSpecificError));
         }
         Ok(())
+    }
+
+    /// The keep-alive timeout [MQTT-3.1.2-22].
+    pub(super) fn silence_max_ms(&self) -> u64 {
+        u64::from(self.keep_alive_s) * 1_500
     }
 
     /// Tells whether keep-alive runs. It does not while the broker itself has paused reading, or while a bridge is behind.
@@ -230,14 +235,14 @@ impl Connection {
             + self
                 .login_left_ms()
                 .map_or(IDLE_MS, |left| left.min(IDLE_MS));
-        if self.keep_alive_ms > 0 {
+        if self.keep_alive_s > 0 {
             if !self.must_keep_alive() {
                 self.last_read_ms = now;
             }
             if self.is_overfull() {
                 next = next.min(now + POLL_MS);
             }
-            next = next.min(self.last_read_ms + u64::from(self.keep_alive_ms));
+            next = next.min(self.last_read_ms + self.silence_max_ms());
         }
         if self.unleased_since.is_set() {
             // Poll the lease at each turn of the wheel.

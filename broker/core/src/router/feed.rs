@@ -38,6 +38,10 @@ impl Router {
         let mut output = session.output().lock();
         // Report before writing: a client that reads an answer may reconnect at once, and its Open must come second.
         stored.settle(output.take_settled());
+        if !output.wants_stored() {
+            // A write may make room, and no acknowledgement follows QoS 0.
+            output.flush(now_ms(), leased);
+        }
         let mut is_readable = true;
         while is_readable && output.wants_stored() && !session.is_ended() {
             let page = stored.session().page(output.next_stored());

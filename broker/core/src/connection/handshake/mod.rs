@@ -464,9 +464,8 @@ impl Arrival {
             version,
             epoch,
             max_qos: shared.config.max_qos(listener),
-            // [MQTT-3.1.2-22]. The gateway watches its own clients, which may sleep for longer.
-            keep_alive_ms: u32::from(admitted.keep_alive_s)
-                * if listener.is_sn() { 0 } else { 1_500 },
+            // The gateway watches its own clients, which may sleep for longer.
+            keep_alive_s: admitted.keep_alive_s * u16::from(!listener.is_sn()),
             ordered_topic: super::FirstTopic::of_will(&shared, admitted.will.as_ref()),
             unleased_since: Since::NEVER,
             input,

@@ -60,10 +60,15 @@ impl Connection {
         self.rare.as_ref()?.throttle.as_ref()?.held_until_ms
     }
 
-    /// Ends the pause if its time is over.
+    /// Ends the pause if its time is over. Keep-alive begins again, because the client's pings were not read.
     pub(in crate::connection) fn release(&mut self, now_ms: u64) {
-        if let Some(throttle) = self.rare.as_mut().and_then(|rare| rare.throttle.as_mut()) {
-            throttle.held_until_ms.take_if(|until| *until <= now_ms);
+        if let Some(throttle) = self.rare.as_mut().and_then(|rare| rare.throttle.as_mut())
+            && throttle
+                .held_until_ms
+                .take_if(|until| *until <= now_ms)
+                .is_some()
+        {
+            self.last_read_ms = now_ms;
         }
     }
 }

@@ -4,6 +4,7 @@
 
 pub(super) mod deferred;
 pub(super) mod held;
+mod lingering;
 mod replay_queue;
 pub(super) mod requests;
 

@@ -1,7 +1,6 @@
 //! A connection's requests that wait for the cluster, and the retained-message replays that follow the answers.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -10,19 +9,20 @@ use flotte_cluster::handle::{Cluster, Refused};
 use flotte_mqtt::reason::ReasonCode;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
-use tokio::time::Sleep;
 
 use super::deferred::Deferred;
 use super::held::Held;
+use super::lingering::Lingering;
 use super::replay_queue::Replays;
 use crate::connection::close::end::reason_of;
 use crate::router::{Replay, Router};
-use crate::session::Output;
+use crate::session::{Durable, Output};
 
 /// Reading pauses at this many unanswered requests.
 const REQUESTS_MAX: usize = 64;
 /// How long after a replay its messages may still arrive live. Publishers need far less time, unless links are full. It
-/// begins again while a node is down, because an outbox may wait for that node before it repeats an older message.
+/// begins again while a node is down, because an outbox may wait for that node before it repeats an older message. It
+/// also begins again while the durable queue has unread messages, because the live copy may be among them.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Sends the answer to a request, and resolves to the replays that follow it.
@@ -51,8 +51,7 @@ pub(in crate::connection) struct Requests {
     finished: Vec<Replay>,
     /// Resolves once the client has acknowledged all messages of `finished`.
     finishing: Option<LocalBoxFuture<'static, ()>>,
-    /// Starts after the last replay. Expires when replayed messages can no longer arrive live.
-    lingering: Option<Pin<Box<Sleep>>>,
+    lingering: Lingering,
 }
 
 impl Requests {
@@ -118,6 +117,7 @@ impl Requests {
     pub(in crate::connection) fn is_over(
         &mut self,
         output: &mut Output,
+        queue: Option<&Durable>,
         cluster: &Cluster,
     ) -> bool {
         let may_come = output.replays_done();
@@ -127,13 +127,18 @@ impl Requests {
         if !may_come {
             return true;
         }
-        let lingering = self
-            .lingering
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER.max(cluster.barrier_max()))));
-        if lingering.is_elapsed() && cluster.has_failure_within(LINGER) {
-            lingering.set(tokio::time::sleep(LINGER));
-        }
-        lingering.is_elapsed()
+        let is_behind = |queue: &Durable| !queue.session().is_empty_from(output.next_stored());
+        self.lingering = match self.lingering {
+            Lingering::NotBegun => Lingering::begin(LINGER.max(cluster.barrier_max())),
+            Lingering::Running(_) => return false,
+            Lingering::Over
+                if cluster.has_failure_within(LINGER) || queue.is_some_and(is_behind) =>
+            {
+                Lingering::begin(LINGER)
+            }
+            Lingering::Over => return true,
+        };
+        false
     }
 
     /// Ready when a request was answered or a replay has finished. An error ends the connection.
@@ -166,12 +171,7 @@ impl Requests {
             self.finish(router);
             return Poll::Ready(Ok(()));
         }
-        if let Some(lingering) = &mut self.lingering
-            && !lingering.is_elapsed()
-        {
-            return lingering.poll_unpin(cx).map(Ok);
-        }
-        Poll::Pending
+        self.lingering.poll_over(cx).map(Ok)
     }
 
     pub(super) fn replay(&mut self, replays: Vec<Replay>, router: &Arc<Router>) {
@@ -188,7 +188,7 @@ impl Requests {
         let Some(replay) = self.replays.pop() else {
             return;
         };
-        self.lingering = None;
+        self.lingering = Lingering::NotBegun;
         let router = Arc::clone(router);
         self.replaying = Some(async move { router.replay(replay).await }.boxed_local());
     }
