@@ -306,6 +306,37 @@ fn queued_qos_0_behind_a_large_message_needs_no_further_packet() {
     });
 }
 
+/// The group offers four windows of the queue. The rest must not look like its end.
+#[test]
+fn a_replay_does_not_overtake_a_backlog_behind_a_small_window() {
+    const WINDOW: usize = 10;
+    block_on(async {
+        let node = Launch::new("window")
+            .env("FLOTTE_SESSION__INFLIGHT_MAX", WINDOW)
+            .start();
+        let mut client = come(node.mqtt(), Version::V311, "d").await;
+        client.subscribe("t", 1).await;
+        client.leave().await;
+        let mut publisher = reconnect(node.mqtt(), Version::V311, connect("p")).await;
+        for id in 1..=100 {
+            let packet = publish("t").qos1(id).retain().payload(id.to_string());
+            publisher.publish(packet).await;
+        }
+        let mut client = come(node.mqtt(), Version::V311, "d").await;
+        let mut taken = Vec::new();
+        for _ in 0..WINDOW {
+            taken.push(client.recv_publish().await);
+        }
+        client.subscribe("t", 1).await;
+        client.expect_silence(Duration::from_millis(500)).await;
+        for message in &taken {
+            client.acknowledge(message).await;
+        }
+        taken.extend(take(&mut client, 100 - WINDOW).await);
+        assert_eq!(numbers(&taken), Vec::from_iter(1..=100));
+    });
+}
+
 #[test]
 fn qos_0_reaches_a_client_as_soon_as_it_is_back() {
     /// After this time CONNACK does not wait for the routes any more.

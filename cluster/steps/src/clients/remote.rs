@@ -85,7 +85,7 @@ pub struct Reading {
     is_asking: bool,
     /// The notification count at the start of a fetch that reached the end of the queue.
     dry_since: Option<u64>,
-    /// The last fetch left out copies that wait until the client has received earlier ones.
+    /// At the last fetch, the queue had more copies than it offered.
     is_held_back: bool,
 }
 
@@ -95,7 +95,7 @@ pub enum Rest {
     /// There may be more copies.
     Unknown,
     Nothing,
-    /// Further copies wait until the client has received earlier ones.
+    /// The queue has more copies than it offers now.
     HeldBack,
 }
 

@@ -261,7 +261,7 @@ impl Sessions {
         let session = self.all.get_mut(number.0);
         let session = session.filter(|session| session.since <= from.epoch)?;
         self.sums.subtract(Sums::of(session));
-        let had_more = session.queue.sendable_end(&session.limits) < session.queue.end();
+        let had_more = session.queue.holds_back(&session.limits);
         let jobs = Vec::from_iter(
             runs.iter()
                 .flat_map(|run| session.settle(run, from, &mut self.counts)),
@@ -318,12 +318,10 @@ impl Sessions {
         })
     }
 
-    /// Tells whether copies within the window wait until the client has received earlier QoS 2 copies.
+    /// Tells whether the queue has copies that no page offers yet. They wait for earlier copies, or for the disk.
     pub fn holds_back(&self, number: SessionNo) -> bool {
-        self.get(number).is_some_and(|session| {
-            let (queue, limits) = (&session.queue, &session.limits);
-            queue.sendable_end(limits) < queue.window_end(limits).min(queue.end())
-        })
+        self.get(number)
+            .is_some_and(|session| session.queue.holds_back(&session.limits))
     }
 
     /// Tells whether a session has subscribed to the filter `text`.

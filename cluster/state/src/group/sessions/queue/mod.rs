@@ -196,6 +196,10 @@ impl Queue {
         held.map_or(end, |(sequence, _)| sequence.max(self.sent_end).min(end))
     }
 
+    pub fn holds_back(&self, limits: &QueueLimits) -> bool {
+        self.sendable_end(limits) < self.end()
+    }
+
     /// Returns the copy with this sequence number, if it is in the head.
     pub fn copy(&self, sequence: u64) -> Option<&QueueEntry> {
         let at = sequence.checked_sub(self.first)?;
