@@ -84,6 +84,10 @@ fn fleet(mut scene: Scene, what: &str) {
             let victim = &mut scene.cluster.nodes[scene.victim];
             victim.respawn();
             victim.wait_ready_within(PATIENCE);
+            // The ready line does not wait for a large group. Until it has caught up, the cluster cannot spare another node.
+            until_blocking(PATIENCE, "/readyz of the node that has returned", || {
+                admin::is_ready(victim.admin()).then_some(())
+            });
         });
         let victim = &scene.cluster.nodes[scene.victim];
         let last = format!("d{}", devices - 1);
