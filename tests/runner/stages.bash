@@ -177,7 +177,7 @@ seconds_max() {
         build | tools | clippy | rustdoc | satellites | unit | chart | image | interop) echo 1800 ;;
         cluster | simulation | timing) echo $((1500 + FLOTTE_LONG * 2400)) ;;
         deploy) echo $((1200 + FLOTTE_LONG * 1200)) ;;
-        kubernetes) echo 3600 ;;
+        kubernetes | fuzz) echo 3600 ;;
         mutants) echo 18000 ;;
         soak) echo $((${FLOTTE_FAULTS_MINUTES:-60} * 60 + 900)) ;;
         faults) echo $((900 + FLOTTE_LONG * (${FLOTTE_FAULTS_MINUTES:-15} * 60 + 1500))) ;;
