@@ -5243,7 +5243,7 @@ pub struct SessionsResponse {
     /// Ordered by filter.
     #[prost(message, repeated, tag = "5")]
     pub subscriptions: ::prost::alloc::vec::Vec<Subscription>,
-    /// More subscriptions follow this page. With copies: more wait for `QueueLimits.unreceived_max`.
+    /// More subscriptions follow this page. With copies: the queue has more than may be sent now.
     #[prost(bool, tag = "6")]
     pub more: bool,
     /// With the first page of subscriptions: the packet ids of the client's QoS 2 publishes between PUBLISH and PUBREL.
