@@ -35,7 +35,8 @@ export const steps = {
         await other.sees("main", "Restarted last");
         await other.sees(".problems", "would survive the loss of any one node");
         await own.sees("tbody", "archiver");
-        await live.sees("main", "watching");
+        // The first frame of a live view has no messages. The node must not die before the view has one to keep.
+        await live.sees("main", "watching", "plant/line-");
 
         await n2.kill();
         await other.sees(".note", /This is incomplete: node n2/);
