@@ -12,7 +12,7 @@ use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Value, Version, Volume, admin, block_on, connect, disconnect,
-    fresh, publish, skip, will,
+    fresh, publish, pubrec, pubrel, skip, will,
 };
 use futures::{StreamExt, stream};
 
@@ -96,6 +96,34 @@ fn a_client_that_changes_nodes_costs_one_commit() {
         // The group has work of its own now and then, and a busy machine may miss the answer.
         let single = costs[1..].iter().filter(|cost| **cost == 1.0).count();
         assert!(single > MOVES / 2, "commits of each CONNECT: {costs:?}");
+    });
+}
+
+/// The client holds the id until the PUBREL, and would take the next message with that id for a repeat.
+#[test]
+fn a_pubrec_for_an_unknown_id_gets_its_pubrel_right_after_the_connack() {
+    const NOT_FOUND: u8 = 0x92;
+    let cluster = start(3, |_, launch| sparse(launch, 1));
+    let (near, far) = near_and_far(&cluster);
+    block_on(async {
+        let mut client = come(cluster.mqtt(near), "device").await;
+        client.subscribe("t", 1).await;
+        let mut publisher = come(cluster.mqtt(near), "backend").await;
+        publisher.publish(publish("t").qos1(1)).await;
+        take(&mut client, 1).await;
+        client.leave().await;
+        let is_empty = || {
+            let session = admin::json(cluster.nodes[near].admin(), "/api/v1/sessions/device")?;
+            (session["queue"]["messages"] == 0).then_some(())
+        };
+        until_blocking(PATIENCE, "an empty queue", is_empty);
+        for node in [near, far[0], far[1]] {
+            let mut client = come(cluster.mqtt(node), "device").await;
+            client.patience = Duration::from_secs(20);
+            client.send(pubrec(9)).await;
+            client.recv(pubrel(9).reason(NOT_FOUND)).await;
+            client.leave().await;
+        }
     });
 }
 

@@ -55,6 +55,7 @@ impl Router {
             // With a time from before `put`, a message would have more time left than its publisher gave it.
             output.flush(now_ms(), leased);
         }
+        output.answer_early_pubrecs();
         output.flush(now_ms(), leased);
         self.take_jobs(session, &mut output);
         stored.settle(output.take_settled());

@@ -152,13 +152,10 @@ impl RemoteReader {
                 let mut reading = self.reading.lock();
                 reading.handle_page(copies, rest, before, self.notifications())
             };
-            match fetched {
-                Fetched::Outdated => {}
-                Fetched::Nothing => return,
-                Fetched::Copies => {
-                    let watchers = self.node.remote.watchers(self.group);
-                    return watchers.note_page(Arc::clone(&self.watcher));
-                }
+            if fetched != Fetched::Outdated {
+                // Also without copies: jobs and answers may wait until the queue is known to be empty.
+                let watchers = self.node.remote.watchers(self.group);
+                return watchers.note_page(Arc::clone(&self.watcher));
             }
         }
     }

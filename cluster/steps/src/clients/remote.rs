@@ -109,13 +109,13 @@ impl Rest {
     }
 }
 
-/// The result of a fetch.
+/// The result of a fetch. Unless it is outdated, wake the connection. That is not an update.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fetched {
     /// The page is empty, but updates came meanwhile. Fetch again.
     Outdated,
+    /// The queue offers no copy.
     Nothing,
-    /// Wake the connection. That is not an update.
     Copies,
 }
 

@@ -241,6 +241,12 @@ impl Output {
         }
     }
 
+    /// Call after copies from the durable queue were sent. See [`Outbound::answer_early_pubrecs`].
+    pub fn answer_early_pubrecs(&mut self) {
+        let tally = self.outbound.answer_early_pubrecs(&mut self.buffer);
+        self.count(&tally);
+    }
+
     /// Takes the outcomes of copies from the durable queue.
     pub fn take_settled(&mut self) -> Vec<(u64, Settled)> {
         let settled = self.outbound.take_settled();

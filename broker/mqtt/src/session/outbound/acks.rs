@@ -39,13 +39,11 @@ impl Outbound {
         now_ms: u64,
         dst: &mut BytesMut,
     ) -> Result<Acked, SessionError> {
+        if let Some(stored) = &mut self.stored {
+            stored.early_pubrecs.remove(&id.value());
+        }
         let Some((window, sequence)) = self.locate(id) else {
-            let mut unknown = Acked::unknown();
-            // A PUBREL would free the id at the client, and the resent PUBLISH would then look like a new message.
-            if !reason.is_error() && !self.may_resend_stored() {
-                unknown.tally = self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst);
-            }
-            return Ok(unknown);
+            return Ok(self.handle_unknown_pubrec(id, reason, dst));
         };
         if window.slot(sequence).unanswered() == Some(QoS::AtLeastOnce) {
             return Err(SessionError::UnexpectedAck(id));
@@ -71,6 +69,22 @@ impl Outbound {
             delivery,
             tally,
         })
+    }
+
+    fn handle_unknown_pubrec(
+        &mut self,
+        id: PacketId,
+        reason: ReasonCode,
+        dst: &mut BytesMut,
+    ) -> Acked {
+        let (mut unknown, is_early) = (Acked::unknown(), self.may_resend_stored());
+        match &mut self.stored {
+            _ if reason.is_error() => {}
+            // A PUBREL would free the id at the client, and the resent PUBLISH would then look like a new message.
+            Some(stored) if is_early => _ = stored.early_pubrecs.insert(id.value()),
+            _ => unknown.tally = self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst),
+        }
+        unknown
     }
 
     /// Handles PUBCOMP: a released QoS 2 copy is done, whatever the reason code.

@@ -2,7 +2,7 @@
 //! outcomes are reported back to the cluster. The session's other copies (shared deliveries and retained messages) end with the
 //! connection and use a separate packet id range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
 
@@ -11,7 +11,7 @@ use super::link::Dup;
 use super::outcome::{AckOutcome, Acked, Outcome, Settled, Stage};
 use super::queue::{Queue, Waiting};
 use super::window::{IdRange, Slot, WINDOW_MAX};
-use crate::packet::QoS;
+use crate::packet::{PacketId, QoS};
 use crate::reason::ReasonCode;
 use crate::session::message::Delivery;
 use crate::session::tally::Tally;
@@ -41,6 +41,8 @@ pub(super) struct StoredHalf {
     next: u64,
     /// One past the last sequence that a previous connection may have sent.
     inherited_end: u64,
+    /// The unknown packet ids of PUBRECs that came while copies remained to be resent.
+    pub(super) early_pubrecs: BTreeSet<u16>,
     /// Sending has stopped, and `end_stored` has reported how far it got.
     is_ended: bool,
     is_traced: bool,
@@ -130,6 +132,23 @@ impl Outbound {
         if let Some(stored) = &mut self.stored {
             stored.inherited_end = stored.inherited_end.min(stored.next);
         }
+    }
+
+    /// Sends PUBREL for the early PUBRECs whose ids are still unknown, once nothing remains to be resent.
+    pub fn answer_early_pubrecs(&mut self, dst: &mut BytesMut) -> Tally {
+        let mut tally = Tally::default();
+        let has_some = |stored: &StoredHalf| !stored.early_pubrecs.is_empty();
+        let is_due = self.stored.as_deref().is_some_and(has_some) && !self.may_resend_stored();
+        let Some(stored) = self.stored.as_mut().filter(|_| is_due) else {
+            return tally;
+        };
+        let ids = std::mem::take(&mut stored.early_pubrecs);
+        for id in ids.into_iter().filter_map(PacketId::new) {
+            if self.locate(id).is_none() {
+                tally += self.write_pubrel(id, ReasonCode::PacketIdentifierNotFound, dst);
+            }
+        }
+        tally
     }
 
     /// The sequence before which the client has acknowledged all stored copies.
@@ -332,7 +351,7 @@ mod tests {
     use super::*;
     use crate::Version;
     use crate::codec::Decoder;
-    use crate::packet::{Packet, PacketId};
+    use crate::packet::Packet;
     use crate::session::DropReason;
     use crate::session::message::testing::Tag;
     use crate::session::{Message, OutboundConfig, Peer};
@@ -482,6 +501,24 @@ mod tests {
         unsent.put(0, Stage::New, copy("a", 1));
         unsent.pubrec(9);
         assert_eq!(unsent.written(), ["a/1", "rel 9"]);
+    }
+
+    #[test]
+    fn an_early_pubrec_is_answered_later_unless_its_publish_was_resent() {
+        let mut bench = Bench::resumed(1, 2);
+        let answer = |bench: &mut Bench| bench.ack(Outbound::answer_early_pubrecs);
+        [1, 2, 9].into_iter().for_each(|id| bench.pubrec(id));
+        bench.put(0, Stage::Repeated, copy("a", 2));
+        bench.put(1, Stage::Repeated, copy("b", 2));
+        bench.pubrec(1);
+        answer(&mut bench);
+        bench.ack(|out, dst| out.handle_recorded(&[0], dst));
+        assert_eq!(bench.written(), ["a/1*", "rel 1"]);
+        let first = PacketId::new(1).unwrap();
+        bench.ack(|out, dst| out.handle_pubcomp(first, 10, dst).unwrap().tally);
+        answer(&mut bench);
+        answer(&mut bench);
+        assert_eq!(bench.written(), ["b/2*", "rel 9"]);
     }
 
     #[test]
