@@ -35,8 +35,12 @@ fn clean() -> Open {
 impl Rig {
     /// Seven jobs have moved into the session of `m`, whose window is five. Returns its epoch.
     fn with_moved_jobs() -> (Self, u64) {
+        Self::with_jobs_moved_to(durable("m"))
+    }
+
+    fn with_jobs_moved_to(member: Open) -> (Self, u64) {
         let mut rig = Rig::default();
-        let epoch = rig.open(A, durable("m")).epoch;
+        let epoch = rig.open(A, member).epoch;
         let limits = QueueLimits {
             overflow: Overflow::Refuse.into(),
             ..LIMITS
@@ -180,6 +184,28 @@ fn a_restore_keeps_the_unsent_jobs_of_a_session_that_has_expired() {
     let replies = rig.load(1, &records);
     assert_eq!(replies.iter().map(|one| one.displaced).sum::<u32>(), 5);
     assert_eq!(rig.payloads_going_back(), ["5", "6"]);
+}
+
+#[test]
+fn no_limit_of_a_session_drops_a_job() {
+    for overflow in [Overflow::DropNew, Overflow::DropOld, Overflow::Refuse] {
+        for (messages, bytes) in [(2, LIMITS.bytes), (LIMITS.messages, 1)] {
+            let queue = Some(QueueLimits {
+                messages,
+                bytes,
+                overflow: overflow.into(),
+                ..LIMITS
+            });
+            let (mut rig, epoch) = Rig::with_jobs_moved_to(Open {
+                queue,
+                ..durable("m")
+            });
+            assert_eq!(rig.dropped_for("queue_full"), 0);
+            rig.close_member(epoch, Some(0));
+            rig.open(B, clean());
+            assert_eq!(rig.going_back().len(), 7);
+        }
+    }
 }
 
 #[test]
