@@ -2,8 +2,8 @@ apiVersion: v2
 name: flotte
 description: A clustered MQTT broker for fleets of devices
 type: application
-version: 0.5.0
-appVersion: "0.5.0"
+version: 0.6.0
+appVersion: "0.6.0"
 keywords:
   - mqtt
   - broker

@@ -21,7 +21,15 @@ impl Release {
     pub const V0_3_0: Self = Self("0.3.0");
     /// Has feature level 9.
     pub const V0_4_0: Self = Self("0.4.0");
-    pub const ALL: [Self; 4] = [Self::V0_1_0, Self::V0_2_0, Self::V0_3_0, Self::V0_4_0];
+    /// Has feature level 10.
+    pub const V0_5_0: Self = Self("0.5.0");
+    pub const ALL: [Self; 5] = [
+        Self::V0_1_0,
+        Self::V0_2_0,
+        Self::V0_3_0,
+        Self::V0_4_0,
+        Self::V0_5_0,
+    ];
 
     /// The binary that a variable such as `FLOTTE_RELEASE_0_2_0` names, or a cached build from the git history. If the commit is
     /// missing, as in a shallow clone, this records a skip and returns `None`.

@@ -14,7 +14,7 @@ all_steps() {
 # Each step needs the ones before it.
 operate() {
     step "Kubernetes starts" start_kubernetes &&
-        step "0.4.0 is installed without zones" install_release "$workdir/0.4.0/deploy/helm" true --set zones.source=none &&
+        step "0.5.0 is installed without zones" install_release "$workdir/0.5.0/deploy/helm" true --set zones.source=none &&
         step "an upgrade leaves the release without zones" under_load upgrades_without_zones &&
         step "one value moves it to zones" under_load moves_to_zones &&
         step "it serves while a zone is without power" under_load loses_a_zone &&
@@ -57,7 +57,7 @@ install_release() {
 
 upgrades_without_zones() {
     upgrade &&
-        eventually 60 status_is '.feature_level >= 10' &&
+        eventually 60 status_is '.feature_level >= 11' &&
         status_is '[.nodes[].zone | values] == []' &&
         [[ -z "$(kubectl get statefulset flotte --output 'jsonpath={.spec.template.spec.serviceAccountName}')" ]]
 }

@@ -16,7 +16,7 @@ mod pump;
 mod record;
 mod secrets;
 mod supervisor;
-mod target;
+mod targets;
 mod template;
 
 pub use outages::Outages;

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 
 use crate::record::Stamped;
 use crate::secrets::Secrets;
-use crate::target::{self, Connection, Failure, Target, within};
+use crate::targets::{self, Connection, Failure, Target, within};
 use crate::template::Template;
 
 /// What all lanes of a sink on one node share.
@@ -68,7 +68,7 @@ impl Plan {
                 .transpose()?;
         }
         Ok(Self {
-            target: target::of(&settings)?,
+            target: targets::of(&settings)?,
             settings,
             template,
             secrets,
@@ -138,7 +138,7 @@ impl Plan {
         Ok(json.into())
     }
 
-    async fn load(&self) -> Result<target::Connecting, Failure> {
+    async fn load(&self) -> Result<targets::Connecting, Failure> {
         let (target, secrets) = (Arc::clone(&self.target), self.secrets.clone());
         let loaded = tokio::task::spawn_blocking(move || target.load(&secrets)).await;
         loaded

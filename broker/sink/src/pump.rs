@@ -19,7 +19,7 @@ use crate::outages::Outages;
 use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::record::Stamped;
-use crate::target::{Connection, Failure, within};
+use crate::targets::{Connection, Failure, within};
 
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;

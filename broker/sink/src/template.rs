@@ -8,7 +8,7 @@ use minijinja::value::{Serde, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value};
 use serde_json::json;
 
-use crate::target::shortened;
+use crate::targets::shortened;
 
 const NAME: &str = "template";
 /// The most instructions for one record.

@@ -114,12 +114,18 @@ impl FeatureLevel {
     /// A QoS 2 job that a session has never sent, and cannot send, goes back to its shared queue.
     pub const UNSENT_JOBS: FeatureLevel = FeatureLevel(10);
 
+    /// In a shortage of memory, any queue goes to the disk. Short queues share files.
+    pub const PACKS: FeatureLevel = FeatureLevel(11);
+
+    /// In a shortage, the lanes of a queue count together.
+    pub const WHOLE_QUEUES: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 
     /// The highest level that this version can apply. A new command, field that changes the effect of a command, or kind of
     /// snapshot record needs a level that no release has offered.
-    pub const KNOWN: FeatureLevel = FeatureLevel(10);
+    pub const KNOWN: FeatureLevel = FeatureLevel(11);
 
     /// Converts the number from a message. 0 (not set) means the first level.
     pub fn from_wire(number: u32) -> FeatureLevel {

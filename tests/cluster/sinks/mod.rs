@@ -14,27 +14,46 @@ use flotte_tests::{Broker, admin, fresh};
 use serde_json::{Value, json};
 
 /// A sink for the topics below its name, and its target.
-struct Hook {
+pub(crate) struct Hook {
     name: String,
     service: Service,
     taken: Arc<Mutex<Vec<Value>>>,
 }
 
 impl Hook {
-    fn add(node: &Broker, fields: Value) -> Self {
-        let hook = Self {
-            name: fresh("s"),
-            service: Service::start(None),
-            taken: Arc::default(),
-        };
-        hook.answer(|_| 200);
+    pub(crate) fn add(node: &Broker, fields: Value) -> Self {
+        Self::add_named(node, &fresh("s"), fields)
+    }
+
+    pub(crate) fn add_named(node: &Broker, name: &str, fields: Value) -> Self {
+        let hook = Self::listen(name);
         let usual = json!({ "name": hook.name, "topics": [hook.topic("#")], "http": { "url": hook.service.url("/in") } });
         let (status, answer) = post(node, "", merged(usual, fields));
         assert_eq!(status, 201, "{answer}");
         hook
     }
 
-    fn topic(&self, level: &str) -> String {
+    /// Gives an existing sink a new target, and resumes it.
+    pub(crate) fn take_over(node: &Broker, name: &str) -> Self {
+        let hook = Self::listen(name);
+        hook.change(
+            node,
+            json!({ "paused": false, "http": { "url": hook.service.url("/in") } }),
+        );
+        hook
+    }
+
+    fn listen(name: &str) -> Self {
+        let hook = Self {
+            name: name.to_owned(),
+            service: Service::start(None),
+            taken: Arc::default(),
+        };
+        hook.answer(|_| 200);
+        hook
+    }
+
+    pub(crate) fn topic(&self, level: &str) -> String {
         format!("{}/{level}", self.name)
     }
 
@@ -73,7 +92,7 @@ impl Hook {
         })
     }
 
-    fn expect(&self, numbers: impl IntoIterator<Item = u64>) {
+    pub(crate) fn expect(&self, numbers: impl IntoIterator<Item = u64>) {
         let wanted = Vec::from_iter(numbers.into_iter().map(|number| number.to_string()));
         assert_eq!(column(&self.records(wanted.len()), "payload"), wanted);
     }
@@ -86,7 +105,7 @@ impl Hook {
         })
     }
 
-    fn get(&self, node: &Broker, rest: &str) -> Value {
+    pub(crate) fn get(&self, node: &Broker, rest: &str) -> Value {
         until_blocking(START_LIMIT, "an answer", || {
             admin::json(node.admin(), &format!("/api/v1/sinks/{}{rest}", self.name))
         })

@@ -1,6 +1,7 @@
 //! Upgrades from 0.2.0 and later releases, which store durable sessions, wills, retained messages, shared queues and bans.
 //!
-//! The fixtures hold what [`fill`] stores, and from 0.4.0 on what [`spread::fill`] stores. This command wrote them:
+//! The fixtures hold what [`fill`] stores. That includes [`spread::fill`] from 0.4.0 on, and [`stored::fill`] from 0.5.0 on. This
+//! command wrote them:
 //!
 //! ```text
 //! FLOTTE_FIXTURES=$PWD/tests/cluster/upgrade cargo test -p flotte-tests --test cluster -- --ignored what_the_releases_write
@@ -10,16 +11,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use flotte_tests::broker::{START_LIMIT, fresh_dir};
-use flotte_tests::cluster::steady;
+use flotte_tests::cluster::{steady, tiny_chunks};
 use flotte_tests::release::Release;
 use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Version, admin, block_on, connect, props, publish, will,
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, props, publish, will,
 };
 use serde_json::json;
 
-use super::{feature_level, fixture, spread, start_in, unpack};
+use super::{feature_level, fixture, spread, start_in, stored, unpack};
 use crate::backup::{come, come_back, guest, lasting, leave_session, restore, until_offline};
 use crate::common::{numbers, publish_numbers, take, wait_replicas_agree};
 use crate::operations::rolling_restart::{restart_all, under_load};
@@ -28,6 +29,7 @@ use crate::operations::rolling_restart::{restart_all, under_load};
 const V0_2_0: (Release, u64) = (Release::V0_2_0, 7);
 const V0_3_0: (Release, u64) = (Release::V0_3_0, 8);
 const V0_4_0: (Release, u64) = (Release::V0_4_0, 9);
+const V0_5_0: (Release, u64) = (Release::V0_5_0, 10);
 const QUEUED: u64 = 5;
 
 #[test]
@@ -46,6 +48,11 @@ fn data_directories_of_0_4_0_open_whole() {
 }
 
 #[test]
+fn data_directories_of_0_5_0_open_whole() {
+    directories_open_whole(&fixture("0.5.0.tar.gz"), V0_5_0.1);
+}
+
+#[test]
 fn a_backup_of_0_2_0_is_restored_whole() {
     backup_is_restored_whole(&fixture("0.2.0.backup"), V0_2_0.1);
 }
@@ -58,6 +65,11 @@ fn a_backup_of_0_3_0_is_restored_whole() {
 #[test]
 fn a_backup_of_0_4_0_is_restored_whole() {
     backup_is_restored_whole(&fixture("0.4.0.backup"), V0_4_0.1);
+}
+
+#[test]
+fn a_backup_of_0_5_0_is_restored_whole() {
+    backup_is_restored_whole(&fixture("0.5.0.backup"), V0_5_0.1);
 }
 
 #[test]
@@ -79,6 +91,12 @@ fn what_the_releases_write_opens_whole_0_4_0() {
 }
 
 #[test]
+#[ignore = "builds 0.5.0: tests/run --long runs it"]
+fn what_the_releases_write_opens_whole_0_5_0() {
+    write_and_open(V0_5_0);
+}
+
+#[test]
 #[ignore = "builds 0.2.0: tests/run --long runs it"]
 fn a_rolling_upgrade_from_0_2_0_loses_nothing_and_nobody() {
     upgrade_under_load(V0_2_0);
@@ -96,6 +114,12 @@ fn a_rolling_upgrade_from_0_4_0_loses_nothing_and_nobody() {
     upgrade_under_load(V0_4_0);
 }
 
+#[test]
+#[ignore = "builds 0.5.0: tests/run --long runs it"]
+fn a_rolling_upgrade_from_0_5_0_loses_nothing_and_nobody() {
+    upgrade_under_load(V0_5_0);
+}
+
 /// Writes the fixtures anew, into the folder that `FLOTTE_FIXTURES` names or a temporary one, and opens them. The archive holds the
 /// data directories of three nodes, which were killed while two clients were connected.
 fn write_and_open((release, level): (Release, u64)) {
@@ -107,9 +131,7 @@ fn write_and_open((release, level): (Release, u64)) {
     let [directories, backup] =
         ["tar.gz", "backup"].map(|kind| output.join(format!("{}.{kind}", release.0)));
     let dir = fresh_dir("written");
-    let mut cluster = start_in(&dir, |launch| {
-        spread::configure(launch, level).program(&old)
-    });
+    let mut cluster = start_in(&dir, |launch| configure(launch, level).program(&old));
     assert_eq!(feature_level(&cluster.nodes[0]), level);
     block_on(async {
         let _connected = fill(&cluster).await;
@@ -135,9 +157,7 @@ fn upgrade_under_load((release, level): (Release, u64)) {
     };
     block_on(async {
         let cluster = Cluster::start_with(|launch| {
-            spread::configure(steady(launch), level)
-                .comparing()
-                .program(&old)
+            configure(steady(launch), level).comparing().program(&old)
         });
         drop(fill(&cluster).await);
         let upgrade = async |cluster| restart_all(cluster, Broker::take_binary_under_test).await;
@@ -151,8 +171,18 @@ fn upgrade_under_load((release, level): (Release, u64)) {
     });
 }
 
+/// The keys of a cluster that [`fill`] fills.
+fn configure(launch: Launch, level: u64) -> Launch {
+    let launch = stored::with_users(spread::configure(launch, level), level);
+    if level >= stored::LEVEL {
+        tiny_chunks(launch)
+    } else {
+        launch
+    }
+}
+
 fn directories_open_whole(archive: &Path, level: u64) {
-    let cluster = start_in(&unpack(archive), |launch| launch);
+    let cluster = start_in(&unpack(archive), |launch| stored::with_users(launch, level));
     wait_replicas_agree(&cluster);
     block_on(async {
         holds_messages(&cluster, level).await;
@@ -160,9 +190,9 @@ fn directories_open_whole(archive: &Path, level: u64) {
     });
 }
 
-/// The backups of these releases hold no bans and no wills.
+/// A backup holds no wills.
 fn backup_is_restored_whole(file: &Path, level: u64) {
-    let cluster = Cluster::start_steady();
+    let cluster = Cluster::start_with(|launch| stored::with_users(steady(launch), level));
     restore(&cluster.nodes[0], file);
     block_on(holds_messages(&cluster, level));
 }
@@ -172,6 +202,9 @@ async fn fill(cluster: &Cluster) -> [Client; 2] {
     let node = &cluster.nodes[0];
     if feature_level(node) >= spread::LEVEL {
         spread::fill(cluster).await;
+    }
+    if feature_level(node) >= stored::LEVEL {
+        stored::fill(cluster).await;
     }
     leave_session(node, "away1", "old/1", 1).await;
     leave_session(node, "away2", "old/2", 2).await;
@@ -207,6 +240,9 @@ async fn fill(cluster: &Cluster) -> [Client; 2] {
 async fn holds_messages(cluster: &Cluster, level: u64) {
     if level >= spread::LEVEL {
         spread::holds_all(cluster).await;
+    }
+    if level >= stored::LEVEL {
+        stored::holds_all(cluster).await;
     }
     for node in &cluster.nodes {
         assert!(feature_level(node) >= V0_2_0.1);

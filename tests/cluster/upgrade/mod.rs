@@ -3,6 +3,7 @@
 mod from_0_1_0;
 mod from_0_2_0_on;
 mod spread;
+mod stored;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
