@@ -48,6 +48,7 @@ const CLOSE_GRACE: Duration = Duration::from_secs(5);
 
 /// Runs a node until it stops. Returns the exit code of the process.
 pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
+    flotte_core::allocator::configure();
     raise_file_limit();
     let recorder = match metrics::install() {
         Ok(recorder) => recorder,
