@@ -1,10 +1,15 @@
 //! How many jobs a connection holds at most, if its client would accept more. Most clients accept 65,535, and then work on one at a
 //! time. So a connection gets one window for each subscription, with all lanes as one. A fast one gets half of that, and what it does
 //! in 0.25 s. So the limit rises as soon as the first window is used.
+//!
+//! A client may wait for a batch that is larger than the limit. It then falls silent, until a timer makes it acknowledge all its jobs at
+//! once. From then on it gets one window for each lane. A slow client is silent too, but completes its jobs one by one.
 
 use super::LaneTerms;
 
 const PERIOD_MS: u64 = 500;
+/// After shorter pauses, a client completes so many windows in a period that its limit rises anyway.
+const PAUSE_MS_MIN: u64 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct JobLimit {
@@ -17,6 +22,17 @@ pub(super) struct JobLimit {
     period: u64,
     takes: usize,
     takes_before: usize,
+    /// The jobs of the client, and when their number last changed.
+    jobs: usize,
+    changed_ms: u64,
+    batch: Batch,
+}
+
+/// What a client must complete after a pause, to show that it has waited for a batch.
+#[derive(Debug, Default)]
+struct Batch {
+    jobs_left: usize,
+    until_ms: u64,
 }
 
 impl JobLimit {
@@ -54,10 +70,30 @@ impl JobLimit {
             (self.period, self.takes) = (period, 0);
         }
         self.takes += 1;
+        (self.jobs, self.changed_ms) = (self.jobs + 1, now_ms);
     }
 
-    /// The connection holds these jobs, and has taken nothing for long.
-    pub fn handle_silence(&mut self, jobs: usize) {
-        self.is_lifted |= jobs >= self.floor && self.ceiling > self.floor;
+    /// The connection holds this many jobs now.
+    pub fn handle_jobs(&mut self, jobs: usize, now_ms: u64) {
+        let before = std::mem::replace(&mut self.jobs, jobs);
+        if jobs >= before {
+            return;
+        }
+        let pause_ms = now_ms.saturating_sub(std::mem::replace(&mut self.changed_ms, now_ms));
+        if before >= self.floor && pause_ms >= PAUSE_MS_MIN {
+            self.batch = Batch {
+                jobs_left: before - before / 8,
+                until_ms: now_ms + pause_ms / 4,
+            };
+        }
+        if now_ms < self.batch.until_ms {
+            self.batch.jobs_left = self.batch.jobs_left.saturating_sub(before - jobs);
+            self.is_lifted |= self.batch.jobs_left == 0 && self.ceiling > self.floor;
+        }
+    }
+
+    /// The connection has taken nothing for long. Its client may wait for a batch without a timer.
+    pub fn handle_silence(&mut self) {
+        self.is_lifted |= self.jobs >= self.floor && self.ceiling > self.floor;
     }
 }

@@ -157,7 +157,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         self.capacity_min = self.capacity;
         self.lanes.iter_mut().for_each(|lane| lane.raise_to(unused));
         if now_ms >= self.taken_ms + HANG_MS {
-            self.limit.handle_silence(self.jobs);
+            self.limit.handle_silence();
         }
     }
 
@@ -225,7 +225,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
 
     /// Updates the capacity, and gives credit for the places that have become free.
     fn look(&mut self, window: Window, now_ms: u64) {
-        let reserved = self.lanes.iter().map(|lane| lane.reserved(now_ms)).sum();
+        let reserved: usize = self.lanes.iter().map(|lane| lane.reserved(now_ms)).sum();
+        self.limit.handle_jobs(window.jobs + reserved, now_ms);
         self.free = window
             .free
             .min(self.limit.at(now_ms).saturating_sub(window.jobs));

@@ -164,6 +164,21 @@ fn repeats_need_no_capacity() {
 }
 
 #[test]
+fn a_client_that_acknowledges_its_window_at_once_after_a_pause_gets_one_for_each_lane() {
+    for (job_ms, limit) in [(0, 512), (20, 256)] {
+        let mut bench = Bench::new(1_024, LaneTerms::default());
+        (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..1_000));
+        bench.sent();
+        bench.now_ms += 2_000;
+        for _ in 0..256 {
+            (bench.open, bench.now_ms) = (bench.open - 1, bench.now_ms + job_ms);
+            bench.sent();
+        }
+        assert_eq!(bench.open, limit);
+    }
+}
+
+#[test]
 fn all_lanes_share_one_window_unless_the_client_waits_for_a_larger_batch() {
     for (is_exact, more) in [(false, 256), (true, 0)] {
         let mut bench = Bench::new(
