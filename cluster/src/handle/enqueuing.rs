@@ -8,6 +8,7 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::link::SizeClass;
 use flotte_cluster_steps::refused::Refused;
 use flotte_proto::{Enqueue, EnqueueReply};
+use metrics::counter;
 use tokio::time::timeout;
 
 use super::{Cluster, LedSessions};
@@ -30,6 +31,8 @@ impl Cluster {
     /// `done` once a majority of the replicas has the message on stable storage, or never if this incarnation ends first. A large
     /// message reports to `progress`. If a queue to the group is full, returns its size class: do not read from the publisher until
     /// [`Cluster::group_capacity`] resolves.
+    ///
+    /// A message that can be refused must have passed [`Cluster::is_full_for`]. QoS 0 cannot be refused, so that check drops it here.
     pub fn enqueue(
         &self,
         group: GroupId,
@@ -43,6 +46,10 @@ impl Cluster {
             progress,
             done: Box::new(done),
         };
+        if self.is_full_for(group) && message.may_be_dropped() {
+            counter!("flotte_full_group_dropped_total").increment(1);
+            return None;
+        }
         self.node.incarnation()?.enqueuing.enqueue(group, message)
     }
 

@@ -2,7 +2,7 @@
 
 use flotte_tests::cluster::{launches, steady};
 use flotte_tests::release::Release;
-use flotte_tests::{Broker, Cluster, Launch, admin, block_on, publish};
+use flotte_tests::{Broker, Cluster, Launch, Volume, admin, block_on, publish, skip};
 use serde_json::json;
 
 use super::{Hook, post, sinks};
@@ -47,6 +47,33 @@ fn a_full_lane_follows_its_own_policy_and_ends_with_its_sink() {
     super::until_blocking(super::START_LIMIT, "no backlog", || {
         (admin::metric(node.admin(), "flotte_backlog_memory_bytes")? == 0.0).then_some(())
     });
+}
+
+#[test]
+fn qos_0_enters_no_queue_while_the_disk_is_full() {
+    let Some(volume) = Volume::mount(200) else {
+        skip!("nothing may be mounted here");
+    };
+    let node = Launch::new("full").data_dir(&volume.data()).start();
+    let hook = Hook::add(&node, json!({ "paused": true, "qos0": true }));
+    let wait_metric = |series: &str, value: f64| {
+        super::until_blocking(super::START_LIMIT, series, || {
+            (admin::metric(node.admin(), series)? == value).then_some(())
+        });
+    };
+    block_on(async {
+        let mut device = guest(&node).await;
+        volume.fill();
+        wait_metric("flotte_disk_full", 1.0);
+        device.send(publish(hook.topic("a")).payload("0")).await;
+        wait_metric("flotte_full_group_dropped_total", 1.0);
+        volume.free();
+        wait_metric("flotte_disk_full", 0.0);
+        device.send(publish(hook.topic("a")).payload("1")).await;
+        device.fence().await;
+    });
+    sinks(&node, &["resume", &hook.name]);
+    hook.expect(1..2);
 }
 
 #[test]

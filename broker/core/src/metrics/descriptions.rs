@@ -64,6 +64,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_messages_unmatched_total", "Messages that matched no subscription"),
     ("flotte_link_dropped_total", "QoS 0 messages that a full link dropped"),
     ("flotte_silent_group_dropped_total", "QoS 0 messages that were dropped because their session group did not answer"),
+    ("flotte_full_group_dropped_total", "QoS 0 messages that did not enter a session group, because disks were full"),
     ("flotte_share_unkept_total", "Shared messages that were not kept for another member, because there was no room"),
     ("flotte_publishes_acked_early_total", "Publishes acknowledged before a majority of replicas had them (durability.ack)"),
     ("flotte_control_frames_sent_total", "Request and response frames sent to other nodes, for all groups"),

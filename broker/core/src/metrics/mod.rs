@@ -140,6 +140,7 @@ fn export_zeros() {
         "flotte_packets_too_large_total",
         "flotte_leases_lost_total",
         "flotte_silent_group_dropped_total",
+        "flotte_full_group_dropped_total",
         "flotte_proposals_refused_total",
         "flotte_share_unkept_total",
     ] {

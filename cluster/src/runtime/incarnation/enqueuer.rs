@@ -62,7 +62,7 @@ impl Message {
     }
 
     /// A will has a key, and is never given up.
-    fn may_be_dropped(&self) -> bool {
+    pub fn may_be_dropped(&self) -> bool {
         let message = self.enqueue.message.as_ref();
         message.is_some_and(|message| message.qos == 0) && self.enqueue.key.is_none()
     }
