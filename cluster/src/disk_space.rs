@@ -48,6 +48,8 @@ pub struct Usage {
     pub journal: u64,
     pub snapshots: u64,
     pub chunks: u64,
+    /// The other files in the data directory, such as a backup, or the data from before the node has healed.
+    pub aside: u64,
     /// Live data: the approximate size of all snapshots if they were written now.
     pub live: u64,
     /// The largest snapshot that may be written next. It must fit beside its predecessor.
@@ -58,6 +60,11 @@ impl Usage {
     /// Free space, plus the part of the snapshot reserve that staged snapshots occupy.
     pub fn reservable(&self) -> u64 {
         self.free + self.staged.min(self.largest)
+    }
+
+    /// The space for the replicas: what is free, and what they take now.
+    pub fn capacity(&self, payload_files: u64) -> u64 {
+        self.free + self.journal + self.snapshots + self.chunks + self.staged + payload_files
     }
 }
 
@@ -97,8 +104,7 @@ impl DiskLimits {
 
     /// The size of the backlogs that fit on the disk, if they are `held` now.
     pub fn backlog_bytes_max(&self, usage: &Usage, held: BacklogSum, payload_files: u64) -> u64 {
-        let own = usage.journal + usage.snapshots + usage.chunks + usage.staged + payload_files;
-        let capacity = usage.free + own;
+        let capacity = usage.capacity(payload_files);
         let fixed = (self.reserve_bytes / 2 * 3 + 4 * self.journal.segment_bytes).min(capacity / 2);
         let other_data = usage.live.saturating_sub(held.snapshot_bytes());
         (capacity - fixed).saturating_sub(2 * other_data) / BACKLOG_DISK_FACTOR

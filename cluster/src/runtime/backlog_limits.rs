@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
@@ -107,6 +107,11 @@ impl Backlogs {
         self.current.read().is_settled(group)
     }
 
+    /// Tells whether the operator has set the limit of this resource.
+    pub fn is_set(&self, measure: Measure) -> bool {
+        self.current.read().budget.is_set(measure)
+    }
+
     /// See [`Budget::keep`].
     pub fn keep(&self, measure: Measure, held: u64) {
         self.current.write().budget.keep(measure, held);
@@ -206,10 +211,12 @@ impl Node {
         let fitting = memory.map_or(fitting, |memory| {
             fitting.min(disk_bytes_max(held, memory.high_water))
         });
+        let if_measured = |bytes: u64| if usage.total > 0 { bytes } else { u64::MAX };
         NodeSize {
             memory_bytes: memory
                 .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),
-            disk_bytes: if usage.total > 0 { fitting } else { u64::MAX },
+            disk_bytes: if_measured(fitting),
+            space_bytes: if_measured(usage.capacity(payload_files) + usage.aside),
         }
     }
 
@@ -225,19 +232,17 @@ impl Node {
             .unwrap_or_default()
     }
 
+    /// Tells whether a majority of `voters` has over twice as much of a resource as this node.
+    pub fn is_small_among(&self, voters: &[NodeId], measure: Measure) -> bool {
+        let sizes = self.backlogs.sizes.lock();
+        sizes.outvoting(self.id, voters, measure).is_some()
+    }
+
     /// Tells whether this node must not cut a group for a resource. A limit that is set cannot be outvoted.
     pub fn is_outvoted(&self, group: &Group, measure: Measure) -> bool {
         let voters = group.status().voters;
-        let is_for = |measure: Measure| {
-            let is_set = self.backlogs.current.read().budget.is_set(measure);
-            !is_set
-                && self
-                    .backlogs
-                    .sizes
-                    .lock()
-                    .outvoting(self.id, &voters, measure)
-                    .is_some()
-        };
+        let is_for =
+            |measure| !self.backlogs.is_set(measure) && self.is_small_among(&voters, measure);
         // A full disk leaves payloads in memory.
         is_for(measure) || self.disk.is_full() && is_for(Measure::Whole)
     }

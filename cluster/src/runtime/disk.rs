@@ -12,6 +12,7 @@ use flotte_proto::{LoadRequest, envelope};
 use metrics::gauge;
 use tracing::{debug, error, info, warn};
 
+use super::aside::AsideFiles;
 use super::clients::quotas::report_clients_budget;
 use super::clients::retained::report_budget;
 use super::members::draining::{announce_drain, correct_draining, serving};
@@ -40,13 +41,14 @@ const SHRUNK_BYTES: u64 = 64 << 20;
 /// Runs until the process ends.
 pub async fn run_upkeep(node: Arc<Node>) {
     let (mut disk, mut repairs) = (DiskState::default(), Repairs::default());
+    let mut aside = AsideFiles::default();
     // The next time to ask whether other nodes have space.
     let mut ask = None;
     // Until when the journal counts as growing fast. It grows by whole segments.
     let mut busy_until = Instant::now();
     loop {
         let before = node.disk.usage().journal;
-        check_disk(&node, &mut disk).await;
+        check_disk(&node, &mut disk, &mut aside).await;
         repairs.advance(&node).await;
         if node.disk.usage().journal > before {
             busy_until = Instant::now() + LOOK_SELDOM;
@@ -82,7 +84,8 @@ async fn wait_for_check(node: &Node, busy_until: Instant) {
     }
 }
 
-async fn check_disk(node: &Node, disk: &mut DiskState) {
+async fn check_disk(node: &Node, disk: &mut DiskState, aside: &mut AsideFiles) {
+    let aside = aside.measure(node.store.dir());
     let groups = node.all_groups();
     let snapshots = groups.iter().map(Group::snapshot_bytes);
     let next_snapshots = groups.iter().map(Group::needed_snapshot_bytes);
@@ -103,6 +106,7 @@ async fn check_disk(node: &Node, disk: &mut DiskState) {
         journal: node.host.journal.stats().bytes,
         snapshots: snapshots.sum(),
         chunks,
+        aside,
         live: groups.iter().map(Group::live_bytes).sum(),
         largest: next_snapshots.max().unwrap_or(0) + store.unwritten_bytes(),
     };

@@ -3,6 +3,7 @@
 //! Each layer uses only the layers before it: `incarnation`, `node`, then `members`, `clients`, `devices` and `backup`, then `status`,
 //! `recovery`, `quarantine`, `lifecycle`, `inbound` and `start`.
 
+mod aside;
 mod backlog_limits;
 mod backup;
 mod callers;

@@ -4716,6 +4716,9 @@ pub struct NodeSize {
     /// The size of the queues that fit on its disk.
     #[prost(uint64, tag = "2")]
     pub disk_bytes: u64,
+    /// The free space of its volume, plus all files in its data directory. Versions up to 0.5.0 leave it 0.
+    #[prost(uint64, tag = "3")]
+    pub space_bytes: u64,
 }
 /// Asks for the passwords that the callee knows to be correct. Only nodes that require TLS send or answer it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,7 @@
 //! One node has much less disk space or memory than the others. That costs no message (P11).
 
 use std::ops::Range;
+use std::time::Instant;
 
 use flotte_tests::cluster::{Cluster, launches, no_chunks, steady};
 use flotte_tests::{Broker, Launch, Volume, admin, block_on, publish, skip, until};
@@ -74,6 +75,68 @@ fn a_tight_disk_gives_up_its_replica_and_gets_it_back() {
         );
         wait_replicas(&cluster.nodes[1], 3).await;
     });
+}
+
+/// Starts a node on each volume, and lets a forgotten session reach the limit of the second one.
+fn start_full(volumes: &[Volume]) -> Cluster {
+    let all = launches(3).into_iter().zip(volumes);
+    let all = all.map(|(launch, volume)| launch.data_dir(&volume.data()));
+    let cluster = start_from(all.collect(), |launch| launch);
+    let node = &cluster.nodes[1];
+    block_on(async {
+        let mut client = publisher(node.mqtt()).await;
+        let max = admin::metric(node.admin(), "flotte_backlog_disk_max_bytes").expect("a limit");
+        // Chunks count half.
+        for _ in 0..max as u64 * 9 / 4 / (100 << 10) {
+            let message = publish("large").qos1(1).payload(vec![b'x'; 100 << 10]);
+            client.publish(message).await;
+        }
+    });
+    cluster
+}
+
+fn mount_all(mibs: [u32; 3]) -> Option<Vec<Volume>> {
+    mibs.into_iter().map(Volume::mount).collect()
+}
+
+#[test]
+fn a_somewhat_smaller_disk_keeps_its_replica_also_beside_a_backup() {
+    let Some(volumes) = mount_all([300, 420, 420]) else {
+        skip!("nothing may be mounted here");
+    };
+    let mut cluster = start_full(&volumes);
+    let backup = volumes[0].data().join("flotte.backup");
+    std::fs::write(&backup, vec![1; 100 << 20]).unwrap();
+    block_on(async {
+        let mut client = publisher(cluster.mqtt(1)).await;
+        let dropped = || {
+            let each = cluster.nodes.iter();
+            each.filter_map(|node| admin::metric(node.admin(), "flotte_copies_dropped_total"))
+                .sum::<f64>()
+        };
+        let (before, began) = (dropped(), Instant::now());
+        while dropped() < before + 100.0 {
+            assert!(began.elapsed() < PATIENCE, "the queue is not cut");
+            let message = publish("large").qos1(1).payload(vec![b'x'; 100 << 10]);
+            client.publish(message).await;
+        }
+    });
+    assert!(!cluster.nodes[0].logged("has outgrown"));
+    std::fs::remove_file(backup).unwrap();
+    cluster.nodes[2].stop();
+    block_on(async { publish_numbers(&mut publisher(cluster.mqtt(1)).await, "t", 0..10).await });
+}
+
+#[test]
+fn a_full_group_returns_to_a_node_that_is_no_longer_small() {
+    let Some(volumes) = mount_all([420; 3]) else {
+        skip!("nothing may be mounted here");
+    };
+    volumes[0].occupy(240);
+    let cluster = start_full(&volumes);
+    block_on(wait_replicas(&cluster.nodes[1], 2));
+    volumes[0].free();
+    block_on(wait_replicas(&cluster.nodes[1], 3));
 }
 
 #[test]

@@ -7,7 +7,6 @@ use std::time::Instant;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_net::{MEMBERS_MAX, check};
 use flotte_cluster_state::meta::MetaState;
-use flotte_cluster_steps::clients::outgrown::is_larger;
 use flotte_proto::{Hello, Join, Member, ProbeResponse, RefusedReply, meta_command, probe_request};
 use tracing::{info, warn};
 
@@ -205,7 +204,7 @@ fn check_newcomer<'a>(
 pub(super) fn check_memory(budget: u64, meta: &MetaState) -> Result<(), String> {
     let is_smaller = meta
         .retained_budget()
-        .is_some_and(|least| is_larger(least.bytes, budget));
+        .is_some_and(|least| least.bytes > budget.saturating_add(budget / 4));
     let (needed, what) =
         (meta.retained().memory(), "retained messages").max((meta.users().memory(), "users"));
     if is_smaller && (1..needed).contains(&budget) {

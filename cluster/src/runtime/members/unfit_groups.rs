@@ -39,7 +39,7 @@ const RETURN_MAX: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct Verdicts {
     all: Mutex<BTreeMap<GroupId, Verdict>>,
-    /// The groups that this node has given up. They return only if they can grow here.
+    /// The groups that this node has given up. While it is small, they return only if they can grow here.
     outgrown: Mutex<BTreeSet<GroupId>>,
     /// When the first stored replica began to wait for its verdict.
     returned: OnceLock<Instant>,
@@ -251,7 +251,11 @@ async fn measure_again(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Optio
 
 /// The size in which a group would come. One that has outgrown this node gets a new snapshot first.
 async fn expected_size(node: &Node, id: GroupId, assigned: &ReplicaSet) -> Option<GroupSize> {
-    let mut size = ask_size(node, id, assigned, SizeAsked::default()).await?;
+    let (size, ()) = tokio::join!(
+        ask_size(node, id, assigned, SizeAsked::default()),
+        update_sizes(node, holders(assigned).to_vec())
+    );
+    let mut size = size?;
     if is_outgrown(node, id) {
         size.snapshot_bytes = size.snapshot_bytes.min(Need::of(&size, 0).stored_bytes());
     }
@@ -291,6 +295,15 @@ fn unfit_for(node: &Node, id: GroupId) -> Vec<NodeId> {
     unfit.map(|(member, _)| *member).collect()
 }
 
+/// The nodes that have the group.
+fn holders(assigned: &ReplicaSet) -> &[NodeId] {
+    if assigned.moving {
+        &assigned.former
+    } else {
+        &assigned.members
+    }
+}
+
 /// Asks the nodes that have the group and are Up. One of them may lag, so the largest answer counts.
 pub async fn ask_size(
     node: &Node,
@@ -299,21 +312,19 @@ pub async fn ask_size(
     asked: SizeAsked,
 ) -> Option<GroupSize> {
     let is_up = |id| node.meta.read().members().get(id).is_some_and(|one| one.up);
-    let holders = if assigned.moving {
-        &assigned.former
-    } else {
-        &assigned.members
-    };
     let limit = ANSWER_MAX + COMPACT_MAX * u32::from(asked.compact);
-    let answers = holders.iter().filter(|id| is_up(*id)).map(|holder| {
-        let request = SessionsRequest {
-            group: id.0,
-            index: 0,
-            ask: Some(Ask::Size(asked)),
-        };
-        node.network
-            .call(*holder, Body::SessionsRequest(request), limit)
-    });
+    let answers = holders(assigned)
+        .iter()
+        .filter(|id| is_up(*id))
+        .map(|holder| {
+            let request = SessionsRequest {
+                group: id.0,
+                index: 0,
+                ask: Some(Ask::Size(asked)),
+            };
+            node.network
+                .call(*holder, Body::SessionsRequest(request), limit)
+        });
     let answers = join_all(answers).await;
     let sizes = answers.into_iter().filter_map(|answer| match answer {
         Ok(Body::SessionsResponse(response)) => response.size,
@@ -391,14 +402,18 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         promised = promised.and(rest);
         snapshot_bytes += one.size.snapshot_bytes.saturating_sub(stored);
     }
-    let (of_meta, is_smaller) = {
+    let (of_meta, is_smaller, mut voters) = {
         let meta = node.meta.read();
         let is_smaller = |set: &ReplicaSet| has_less_memory(&meta, node.id, &set.members);
         (
             meta.retained().memory(),
             meta.placement().get(&id).is_some_and(is_smaller),
+            meta.placement()
+                .get(&id)
+                .map_or(Vec::new(), |set| holders(set).to_vec()),
         )
     };
+    voters.retain(|voter| *voter != node.id);
     let retained_budget =
         Some(node.retained_budget.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
     let capacity = Capacity {
@@ -411,6 +426,18 @@ fn lack(node: &Node, id: GroupId, verdict: &Verdict) -> Lack {
         memory: node.local.memory(),
     };
     let mut capacity = capacity.for_move(verdict.cause, &verdict.size);
+    // Replicas come before backlog. What a move loads stays above a derived limit, and only a small node would give it up again.
+    let takes_any = |measure| {
+        verdict.cause != Cause::Evening
+            && !node.backlogs.is_set(measure)
+            && !node.is_small_among(&voters, measure)
+    };
+    if takes_any(Measure::Resident) {
+        capacity.limits.memory_bytes = u64::MAX;
+    }
+    if takes_any(Measure::Whole) {
+        capacity.limits.disk_bytes = u64::MAX;
+    }
     // Whatever the cause, a smaller node would have to give the group up again.
     if is_smaller {
         capacity.retained_budget = capacity.retained_budget.min(device_topics_limit(node));

@@ -1,7 +1,8 @@
 //! Decides which replicas a node gives up when its backlogs reach a derived limit. Pure.
 //!
-//! A cut deletes messages at all replicas. So a node must not cut a group whose other voters are a majority with clearly larger
-//! machines: it is *outvoted* there. It compares machines, not loads, so that equal nodes never outvote each other.
+//! A cut deletes messages at all replicas. So a node must not cut a group whose other voters are a majority with more than twice
+//! its memory or disk space: it is *outvoted* there. Any other node keeps its replicas, and cuts the backlog instead. It compares
+//! machines, not loads, so that similar nodes never outvote each other.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,13 +18,16 @@ use super::fitting::SMALL_BYTES;
 pub struct Sizes(pub BTreeMap<NodeId, Option<NodeSize>>);
 
 impl Sizes {
-    /// The size that a majority of `voters` has, if that is over a quarter more than that of `me`. A member that has never answered
-    /// counts as large, or its restart would cause a cut.
+    /// The size that a majority of `voters` has, if that is over twice that of `me`. A member that has never answered counts as
+    /// large, or its restart would cause a cut.
     pub fn outvoting(&self, me: NodeId, voters: &[NodeId], measure: Measure) -> Option<u64> {
+        let known = voters.iter().chain([&me]).filter_map(|id| *self.0.get(id)?);
+        let has_spaces = known.into_iter().all(|size| size.space_bytes > 0);
         let bytes = |id: &NodeId| match (self.0.get(id), measure) {
             (None, _) => u64::MAX,
             (Some(None), _) => 0,
             (Some(Some(size)), Measure::Resident) => size.memory_bytes,
+            (Some(Some(size)), Measure::Whole) if has_spaces => size.space_bytes,
             (Some(Some(size)), Measure::Whole) => size.disk_bytes,
         };
         outvoting(bytes(&me), voters.iter().map(bytes))
@@ -36,9 +40,9 @@ pub fn has_less_memory(meta: &MetaState, node: NodeId, voters: &[NodeId]) -> boo
     budget(&node) > 0 && outvoting(budget(&node), voters.iter().map(budget)).is_some()
 }
 
-/// Tells whether one machine has over a quarter more of a resource than another.
+/// Tells whether one machine has over twice as much of a resource as another.
 pub fn is_larger(bytes: u64, than: u64) -> bool {
-    bytes > than.saturating_add(than / 4)
+    bytes > than.saturating_mul(2)
 }
 
 fn outvoting(own: u64, voters: impl Iterator<Item = u64>) -> Option<u64> {
@@ -69,9 +73,10 @@ mod tests {
 
     /// Whether the first of these disks is outvoted. Further voters have never answered.
     fn is_outvoted(disks: &[u64], voters: u64) -> bool {
-        let size = |&disk_bytes| {
+        let size = |&space_bytes| {
             Some(NodeSize {
-                disk_bytes,
+                space_bytes,
+                disk_bytes: 1,
                 memory_bytes: 1,
             })
         };
@@ -83,11 +88,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_clearly_larger_majority_outvotes_a_node() {
-        assert!(is_outvoted(&[100, 130, 900], 3));
+    fn only_a_majority_with_over_twice_its_space_outvotes_a_node() {
+        assert!(is_outvoted(&[100, 201, 900], 3));
         assert!(is_outvoted(&[100, 900], 3));
         assert!(is_outvoted(&[100, 50, 900, 900, 900], 5));
-        assert!(!is_outvoted(&[100, 120, 900], 3));
+        assert!(!is_outvoted(&[100, 200, 900], 3));
         assert!(!is_outvoted(&[100, 100], 3));
         assert!(!is_outvoted(&[100, 900], 2));
         assert!(!is_outvoted(&[100], 1));
