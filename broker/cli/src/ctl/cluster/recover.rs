@@ -140,7 +140,8 @@ fn show(plan: &Plan) -> String {
     let missing = numbers(missing.map(|group| group.id));
     if !missing.is_empty() {
         text += &format!(
-            "Lost: all sessions, queued messages and wills of groups {missing}, which have no replica on {node}.\n"
+            "Lost: all sessions, queued messages and wills of groups {missing}, which have no replica on {node}. So are the retained \
+             messages on their device topics.\n"
         );
     }
     text += "May be lost: all that the cluster acknowledged after the last entry of a group. Delivered messages may come again.\n";
