@@ -1,8 +1,9 @@
-//! The file of one chunk. Each read verifies all of it. No descriptor stays open.
+//! The file of one chunk, or of a pack of them. Each read is verified. No descriptor stays open.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,6 +25,10 @@ use crate::ChunkId;
 
 /// How long a reader waits for the repair of a damaged file.
 pub const REPAIR_WITHIN: Duration = Duration::from_secs(10);
+
+/// An empty file with this ending says that a chunk is lost. Otherwise a restart would take the chunk for local damage, and ask
+/// replicas that have deleted it since.
+pub(crate) const LOST_ENDING: &str = ".lost";
 
 /// An IO error may pass, so it counts as damage only after this many reads.
 const READS_MAX: u32 = 4;
@@ -148,6 +153,16 @@ impl ChunkFile {
         }
     }
 
+    /// Reads only a part of a file that is known to be on the disk. Returns `None` unless the part has this XXH3. A read of the
+    /// whole file then tells what is wrong.
+    pub fn read_part(&self, offset: u32, bytes: u32, hash: u64) -> Option<Bytes> {
+        let state = self.0.state.lock();
+        matches!(*state, State::Written | State::Synced).then_some(())?;
+        let (file, mut data) = (File::open(self.path()).ok()?, vec![0; bytes as usize]);
+        file.read_exact_at(&mut data, offset.into()).ok()?;
+        (XxHash3_64::oneshot(&data) == hash).then(|| data.into())
+    }
+
     /// Reads the file without waiting for a repair.
     pub fn try_read(&self) -> io::Result<Content> {
         self.content(&mut self.0.state.lock())
@@ -228,7 +243,8 @@ impl ChunkFile {
             self.flush()?;
             let mut state = self.0.state.lock();
             match *state {
-                State::Synced | State::Lost => return Ok(()),
+                State::Synced => return Ok(()),
+                State::Lost => return self.mark_lost(),
                 // An older snapshot is no better, so the log need not wait.
                 State::Damaged if self.is_listed() => return Ok(()),
                 State::Written => {
@@ -371,6 +387,8 @@ impl ChunkFile {
         }
         if *state == State::Damaged {
             folder.damaged.lock().remove(&id);
+        } else if *state == State::Lost {
+            self.lost_path().inspect(|path| drop(fs::remove_file(path)));
         }
         if next == State::Damaged {
             metrics::counter!("flotte_damaged_files_total").increment(1);
@@ -379,9 +397,34 @@ impl ChunkFile {
             folder.damage_found.notify_one();
         } else if next == State::Lost {
             self.log("no replica has a whole copy of a file, so its queued messages are lost");
+            // After a failure, the next snapshot tries again.
+            let _ = self.mark_lost();
         }
         *state = next;
         self.0.changed.notify_all();
+    }
+
+    fn mark_lost(&self) -> io::Result<()> {
+        let Some((path, folder)) = self.lost_path().zip(self.0.folder.path.as_ref()) else {
+            return Ok(());
+        };
+        if !path.exists() {
+            dirs::create(folder)?;
+            retry_on_shortage(|| File::create(&path))?;
+            dirs::sync(folder)?;
+        }
+        Ok(())
+    }
+
+    /// `None` if this store writes no files.
+    fn lost_path(&self) -> Option<PathBuf> {
+        let folder = self
+            .0
+            .folder
+            .path
+            .as_ref()
+            .filter(|_| !self.0.folder.is_view)?;
+        Some(folder.join(format!("{}{LOST_ENDING}", self.id())))
     }
 
     fn log(&self, text: &'static str) {

@@ -15,7 +15,7 @@ use flotte_cluster_base::id::GroupId;
 use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
-use crate::file::{Folder, State};
+use crate::file::{Folder, LOST_ENDING, State};
 use crate::{ChunkFile, ChunkId};
 
 /// After a start or a broken transfer, unused files stay this long. The next snapshot from the leader may list them.
@@ -69,13 +69,19 @@ impl ChunkStore {
         });
         let (mut index, until) = (Index::default(), Instant::now() + GRACE);
         index.pins.extend(groups.map(|group| (group, None)));
+        let mut found = BTreeMap::new();
         for entry in entries.into_iter().flatten() {
-            if let Some(id) = entry?.file_name().to_str().and_then(ChunkId::parse) {
-                index
-                    .files
-                    .insert(id, ChunkFile::new(id, &folder, State::Found));
-                index.grace.insert(id.group, until);
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let lost = name.strip_suffix(LOST_ENDING);
+            if let Some(id) = ChunkId::parse(lost.unwrap_or(&name))
+                && (lost.is_some() || !found.contains_key(&id))
+            {
+                found.insert(id, lost.map_or(State::Found, |_| State::Lost));
             }
+        }
+        for (id, state) in found {
+            index.files.insert(id, ChunkFile::new(id, &folder, state));
+            index.grace.insert(id.group, until);
         }
         Ok(Self {
             folder,

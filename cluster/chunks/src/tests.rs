@@ -120,6 +120,33 @@ fn a_listed_file_that_is_missing_is_damaged_and_lost_without_a_repair() {
 }
 
 #[test]
+fn a_lost_file_is_no_damage_after_a_restart_and_leaves_nothing_behind() {
+    let (other, dir) = (tempdir().unwrap(), tempdir().unwrap());
+    let id = written(&open(other.path(), false), 1).id();
+    open(dir.path(), false).file(id).set_lost();
+    let store = open(dir.path(), true);
+    store.expect_repairs();
+    assert_eq!(
+        store.pin(GROUP, 5, &[id])[0].try_read().unwrap(),
+        Content::Lost
+    );
+    assert!(!store.has_damage());
+    store.pin(GROUP, 6, &[]);
+    store.collect();
+    assert_eq!(fs::read_dir(dir.path().join("chunks")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_part_is_read_only_if_it_is_whole() {
+    let dir = tempdir().unwrap();
+    let file = written(&open(dir.path(), false), 1);
+    let hash = twox_hash::XxHash3_64::oneshot(&DATA[1..3]);
+    assert_eq!(file.read_part(1, 2, hash), Some(DATA.slice(1..3)));
+    fs::write(path(dir.path(), file.id()), vec![0; DATA.len()]).unwrap();
+    assert_eq!(file.read_part(1, 2, hash), None);
+}
+
+#[test]
 fn a_failed_write_keeps_the_chunk_in_memory_and_fails_the_snapshot() {
     let dir = tempdir().unwrap();
     let store = open(dir.path(), false);

@@ -11,7 +11,7 @@ use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
 use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
 use flotte_cluster_steps::clients::budget::{Budget, Memory, Reading};
 use flotte_cluster_steps::clients::outgrown::Sizes;
-use flotte_cluster_steps::clients::spilling::{Inflow, disk_bytes_max, spill_rule};
+use flotte_cluster_steps::clients::spilling::{GroupMemory, Inflow, disk_bytes_max, spill_rule};
 use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule, SpillRule};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -46,6 +46,8 @@ struct Current {
     inflow: Inflow,
     /// The local replicas at the last measurement.
     replicas: BTreeMap<GroupId, Measured>,
+    /// Their sum.
+    held: BacklogSum,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -68,9 +70,15 @@ impl Backlogs {
                 rules: QueueRules::new(&config.rules),
                 budget: Budget::new(config.limits),
                 spill_copies: config.spill_copies,
-                spill_rule: spill_rule(config.spill_copies, Limits::ZERO, BacklogSum::default()),
+                spill_rule: spill_rule(
+                    config.spill_copies,
+                    Limits::ZERO,
+                    BacklogSum::default(),
+                    FeatureLevel::FIRST,
+                ),
                 inflow: Inflow::default(),
                 replicas: BTreeMap::new(),
+                held: BacklogSum::default(),
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
             member_ends: RwLock::default(),
@@ -126,6 +134,22 @@ impl Backlogs {
         self.current.read().spill_rule
     }
 
+    /// The last measurement, as a group sees it.
+    pub fn memory_of(&self, group: GroupId) -> GroupMemory {
+        let current = self.current.read();
+        GroupMemory {
+            limits: current.budget.available(),
+            held: current.held,
+            own: current
+                .replicas
+                .get(&group)
+                .copied()
+                .unwrap_or_default()
+                .held,
+            groups: current.replicas.len(),
+        }
+    }
+
     /// For how many seconds the disk would take the present traffic if nobody read it. `None` without traffic or without a limit.
     pub fn outage_s(&self, held: BacklogSum) -> Option<u64> {
         let current = self.current.read();
@@ -147,8 +171,21 @@ impl Node {
         groups.values().map(|one| one.machine.backlog()).sum()
     }
 
-    /// Measures the backlogs, the memory and the disk, and derives the limits. Returns what the replicas hold together.
+    /// The rule for the next entry of a group that this node leads.
+    pub fn spill_rule_of(&self, group: GroupId) -> SpillRule {
+        let pinned_bytes = self
+            .machine_of(group)
+            .map_or(0, |one| one.backlog().pinned_bytes);
+        SpillRule {
+            packs: Some(self.backlogs.memory_of(group).pack_rule(pinned_bytes)),
+            ..self.backlogs.spill_rule()
+        }
+    }
+
+    /// Measures the backlogs, the memory and the disk, and derives the limits. Returns what the replicas hold together, without the
+    /// memory that evictions can free.
     pub fn measure_backlogs(&self, caught_up: &BTreeSet<GroupId>) -> BacklogSum {
+        let level = self.meta.read().feature_level();
         let (mut replicas, mut replicated_bytes) = (BTreeMap::new(), 0);
         let groups = self.groups.read().clone();
         for (&id, replica) in &groups {
@@ -191,9 +228,18 @@ impl Node {
             })
             .sum();
         current.inflow.handle(inflow, Instant::now());
-        current.spill_rule = spill_rule(current.spill_copies, current.budget.available(), held);
-        current.replicas = replicas;
-        held
+        current.spill_rule = spill_rule(
+            current.spill_copies,
+            current.budget.available(),
+            held,
+            level,
+        );
+        (current.replicas, current.held) = (replicas, held);
+        current
+            .replicas
+            .values()
+            .map(|one| one.held.evicted())
+            .sum()
     }
 
     /// This node's machine now. A size that cannot be measured has no limit.

@@ -131,7 +131,11 @@ impl Draft {
 
     /// Lets the long queues of a session group go into chunks.
     pub fn spill(&mut self, rule: Option<SpillRule>, level: FeatureLevel) {
-        self.entry.spill = rule.filter(|_| level >= FeatureLevel::CHUNKS);
+        let known = |rule: SpillRule| SpillRule {
+            packs: rule.packs.filter(|_| level >= FeatureLevel::PACKS),
+            ..rule
+        };
+        self.entry.spill = rule.filter(|_| level >= FeatureLevel::CHUNKS).map(known);
     }
 
     /// Encodes the entry. Read `level` after the batches were checked: it never falls, so it covers all of them.

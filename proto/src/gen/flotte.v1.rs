@@ -592,6 +592,39 @@ pub struct SpillRule {
     /// A session loads no chunk once its head takes this much memory, in KiB.
     #[prost(uint32, tag = "6")]
     pub head_kib: u32,
+    /// From feature level 11 on. Unset = only long queues get chunks.
+    #[prost(message, optional, tag = "7")]
+    pub packs: ::core::option::Option<PackRule>,
+}
+/// Keeps all queues of a group within their memory. The sizes are resident bytes, which are the same at all replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackRule {
+    /// Above this size, the largest queues are evicted into packs.
+    #[prost(uint64, tag = "1")]
+    pub resident_bytes: u64,
+    /// Above this size, only readers that have nothing to read get a chunk.
+    #[prost(uint64, tag = "2")]
+    pub loading_bytes: u64,
+    /// A broadcast is evicted if it then counts at most this percentage of the freed memory against the disk limit.
+    #[prost(uint32, tag = "3")]
+    pub spare_percent: u32,
+    /// An eviction joins the small chunks at the end of a queue, if there are this many. 0 = never.
+    #[prost(uint32, tag = "4")]
+    pub join_from: u32,
+}
+/// The place of a chunk in a pack: a file that it shares with other chunks.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkPlace {
+    #[prost(uint32, tag = "1")]
+    pub offset: u32,
+    #[prost(uint32, tag = "2")]
+    pub bytes: u32,
+    /// XXH3 of these bytes.
+    #[prost(fixed64, tag = "3")]
+    pub hash: u64,
+    /// The sum of `ChunkSummary.bytes` over all chunks that were written into the pack.
+    #[prost(uint64, tag = "4")]
+    pub pack_bytes: u64,
 }
 /// In a snapshot, it stands between the copies of its queue.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -622,6 +655,9 @@ pub struct ChunkRecord {
     pub admitting: ::prost::alloc::vec::Vec<u64>,
     #[prost(fixed64, repeated, tag = "10")]
     pub excluding: ::prost::alloc::vec::Vec<u64>,
+    /// From feature level 11 on. Unset = the chunk is the whole file.
+    #[prost(message, optional, tag = "11")]
+    pub place: ::core::option::Option<ChunkPlace>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkRefuser {
@@ -2455,7 +2491,7 @@ pub struct QueueRule {
     pub limits: ::core::option::Option<QueueLimits>,
 }
 /// The backlogs of the proposing node are at their limit, so the largest queues give way. From feature level 8 on.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GiveWay {
     /// Queues with the policy DROP_OLD shrink to this size.
     #[prost(uint64, optional, tag = "1")]
@@ -2468,6 +2504,23 @@ pub struct GiveWay {
     /// Neither applies to a queue with a connected reader, up to this size. From feature level 9 on.
     #[prost(uint64, tag = "4")]
     pub connected_bytes: u64,
+    /// Lowers `PackRule.resident_bytes` for this entry. From feature level 11 on, like the next field.
+    #[prost(uint64, optional, tag = "5")]
+    pub resident_bytes: ::core::option::Option<u64>,
+    /// The bounds of lanes, which follow from the sizes of their whole queues.
+    #[prost(message, repeated, tag = "6")]
+    pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
+}
+/// As in `GiveWay`, with the measure WHOLE.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaneBound {
+    /// The shared subscription, or the client id of a sink's lane.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    #[prost(uint64, optional, tag = "2")]
+    pub trim_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub stop_bytes: u64,
 }
 /// Limits of sessions and wills. In a command of a session group, they are what the other groups leave, as far as the proposer knows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3591,7 +3644,7 @@ pub struct GroupHead {
     pub restore: ::core::option::Option<RestoreState>,
 }
 /// The latest `GiveWay.stop_bytes` of a node, with its end in state time.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StopRecord {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
@@ -3603,6 +3656,8 @@ pub struct StopRecord {
     pub measure: i32,
     #[prost(uint64, tag = "5")]
     pub connected_bytes: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientRecord {

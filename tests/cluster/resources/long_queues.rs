@@ -188,6 +188,38 @@ fn a_single_node_counts_the_messages_of_a_damaged_chunk_and_delivers_all_others(
 }
 
 #[test]
+fn a_chunk_that_was_lost_before_a_node_joined_is_no_damage_at_that_node() {
+    let first = small(Launch::new("first")).start();
+    fill(&first, 0..2 * COUNT);
+    wait_snapshot(&first);
+    disk::flip(&chunks(&first)[3], 1_000);
+    // These displace the log from which the others could make the chunk again.
+    fill(&first, 2 * COUNT..4 * COUNT);
+    let join = |name| {
+        small(Launch::new(name))
+            .arg("--join")
+            .arg(first.cluster().to_string())
+            .start()
+    };
+    let (second, mut third) = (join("second"), join("third"));
+    for node in [&second, &third] {
+        node.wait_logged("its queued messages are lost");
+    }
+    until_blocking(PATIENCE, "three replicas", || {
+        let shape = admin::json(first.admin(), "/api/v1/cluster/shape")?;
+        (shape["done"] == true && shape["groups"][0]["nodes"].as_array()?.len() == 3).then_some(())
+    });
+    third.stop();
+    third.restart();
+    let found = block_on(drain(third.mqtt(), "backend", 4 * COUNT - 1));
+    assert_eq!(found.len() as u64, 4 * COUNT - 35);
+    assert_eq!(
+        admin::metrics(third.admin(), ["flotte_damaged_files_total"]),
+        Some([0.0])
+    );
+}
+
+#[test]
 fn a_recovery_keeps_the_chunks_and_a_new_node_copies_them() {
     let mut cluster = Cluster::start_with(small);
     fill(&cluster.nodes[0], 0..COUNT);

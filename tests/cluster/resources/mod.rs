@@ -6,6 +6,7 @@ mod idle;
 mod limits;
 mod link_backpressure;
 mod long_queues;
+mod many_queues;
 mod memory;
 mod memory_guard;
 mod shortage;

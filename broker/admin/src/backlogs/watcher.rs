@@ -52,7 +52,7 @@ impl Watcher {
         // A derived limit moves with each measurement.
         let percents = |budget: BacklogBudget| {
             [
-                (budget.memory_bytes, budget.memory_max),
+                (budget.pinned_memory_bytes, budget.memory_max),
                 (budget.disk_bytes, budget.disk_max),
             ]
             .map(|(bytes, max)| (bytes, bytes.saturating_mul(100) / max.max(1)))
@@ -150,7 +150,7 @@ impl Watcher {
         let new = || {
             (
                 budget,
-                Growth::new(budget.memory_bytes, now),
+                Growth::new(budget.pinned_memory_bytes, now),
                 Growth::new(budget.disk_bytes, now),
             )
         };
@@ -160,7 +160,7 @@ impl Watcher {
             (
                 BacklogLimit::Memory,
                 memory,
-                budget.memory_bytes,
+                budget.pinned_memory_bytes,
                 budget.memory_max,
             ),
             (BacklogLimit::Disk, disk, budget.disk_bytes, budget.disk_max),
@@ -390,7 +390,8 @@ mod tests {
         group.found.largest = Some((9, "backend".into(), false));
         let said = (0..=20).map(|second| {
             let budget = BacklogBudget {
-                memory_bytes: second,
+                memory_bytes: u64::MAX,
+                pinned_memory_bytes: second,
                 memory_max: 1 << 20,
                 disk_bytes: 10 * second,
                 disk_max: 6_200,

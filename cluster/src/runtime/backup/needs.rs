@@ -21,6 +21,9 @@ use crate::runtime::node::Node;
 
 /// A longer queue gets chunks when the memory is short.
 const LONG_MESSAGES: u64 = 4_096;
+/// A longer queue can be evicted, and then keeps about this much memory.
+const EVICTED_MESSAGES: u64 = 8;
+const EVICTED_MEMORY_BYTES: u64 = 2 << 10;
 
 /// The least that each session group of this cluster needs for the records of a file. Retained messages have their own budget.
 pub struct RestoreNeeds {
@@ -29,6 +32,8 @@ pub struct RestoreNeeds {
     needs: BTreeMap<GroupId, Need>,
     /// The queues that will get chunks. `None` if the cluster makes none.
     long: Option<BTreeSet<Bytes>>,
+    /// The cluster evicts short queues too.
+    evicts: bool,
 }
 
 impl RestoreNeeds {
@@ -38,6 +43,7 @@ impl RestoreNeeds {
             lanes: RestoredLanes::new(groups, level),
             needs: BTreeMap::new(),
             long: None,
+            evicts: level >= FeatureLevel::PACKS,
         }
     }
 
@@ -50,15 +56,19 @@ impl RestoreNeeds {
     }
 
     fn note_size(&mut self, name: &Bytes, size: Option<BackupQueueSize>) {
+        let (messages, memory_bytes) = match self.evicts {
+            true => (EVICTED_MESSAGES, EVICTED_MEMORY_BYTES),
+            false => (LONG_MESSAGES, 2 * QUEUE_MEMORY_BYTES),
+        };
         if let Some(long) = &mut self.long
-            && size.is_some_and(|size| size.messages > LONG_MESSAGES)
+            && size.is_some_and(|size| size.messages > messages)
         {
             long.insert(Bytes::copy_from_slice(name));
             self.needs
                 .entry(GroupId::of(name, self.groups))
                 .or_default()
                 .backlog
-                .memory_bytes += 2 * QUEUE_MEMORY_BYTES;
+                .memory_bytes += memory_bytes;
         }
     }
 

@@ -9,6 +9,8 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
+use flotte_cluster_steps::clients::backlogs::Limits;
+use flotte_cluster_steps::clients::whole_queues::WholeQueues;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ApplyQueueRules, GiveWay, Measure};
 use futures::FutureExt;
@@ -62,7 +64,8 @@ pub async fn spread_rules(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     }
 }
 
-/// Makes the largest queues drop messages while the node's backlogs exceed their limit.
+/// Keeps the node's backlogs within their limits. Queues go to the disk while the memory is short. The largest ones drop messages if
+/// that does not help.
 pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let mut look = tick::interval(LOOK_EVERY);
     let mut asked: BTreeMap<GroupId, Asked> = BTreeMap::new();
@@ -74,47 +77,75 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
         let held = node.measure_backlogs(&caught_up);
         give_up_outgrown(&node, &incarnation, held);
         let (limits, level) = (node.backlogs.limits(), node.meta.read().feature_level());
-        let is_exceeded = limits.is_exceeded(held);
-        if level < FeatureLevel::EXACT_QUEUES || !is_exceeded && asked.is_empty() {
+        if level < FeatureLevel::EXACT_QUEUES {
             continue;
         }
-        let mut largest: BTreeMap<GroupId, Largest> =
-            asked.keys().map(|id| (*id, Largest::default())).collect();
-        let mut wanted = GiveWay::default();
-        if is_exceeded || has_traffic(&node, &mut accepted) {
-            let measure = limits.measure(held);
-            let (held, sizes) = survey(&node, measure);
-            let connected = sizes.values().map(|one| one.connected.queues).sum();
-            let connected_bytes = match level >= FeatureLevel::FLOWING_QUEUES {
-                true => limits.connected_bytes(measure, connected),
-                false => 0,
+        let has_stop = asked.values().any(|last| last.what.stop_bytes.is_some());
+        let mut wanted =
+            if limits.is_exceeded(held) || has_stop && has_traffic(&node, &mut accepted) {
+                cuts(&node, limits, limits.measure(held), level)
+            } else {
+                BTreeMap::new()
             };
-            largest.extend(
-                sizes
-                    .iter()
-                    .map(|(id, one)| (*id, one.largest(connected_bytes))),
-            );
-            let of_all = largest
-                .values()
-                .copied()
-                .fold(Largest::default(), Largest::and);
-            wanted = GiveWay {
-                connected_bytes,
-                ..limits.give_way(held, of_all, measure)
-            };
+        if level >= FeatureLevel::PACKS && node.backlogs.spill_rule().chunk_copies > 0 {
+            for group in caught_up
+                .into_iter()
+                .filter(|id| node.backlogs.is_settled(*id))
+            {
+                wanted.entry(group).or_default().resident_bytes =
+                    node.backlogs.memory_of(group).asked_bytes();
+            }
         }
-        for (group, largest) in largest {
-            let what = GiveWay {
-                trim_bytes: wanted.trim_bytes.filter(|bytes| *bytes < largest.yielding),
-                // Small queues need no stop yet, so most groups hear nothing.
-                stop_bytes: wanted
-                    .stop_bytes
-                    .filter(|bytes| bytes / 2 < largest.yielding.max(largest.keeping)),
-                ..wanted
-            };
+        for group in asked.keys() {
+            wanted.entry(*group).or_default();
+        }
+        for (group, what) in wanted {
             ask(&incarnation, &mut asked, group, what);
         }
     }
+}
+
+/// What each group must drop, and which of its queues must stop growing.
+fn cuts(
+    node: &Node,
+    limits: Limits,
+    measure: Measure,
+    level: FeatureLevel,
+) -> BTreeMap<GroupId, GiveWay> {
+    let (held, sizes) = survey(node, measure);
+    let laned = WholeQueues::of(&sizes, node.meta.read().placement().len());
+    let of_laned = laned.sizes();
+    let all = || sizes.values().chain([&of_laned]);
+    let connected_bytes = match level >= FeatureLevel::FLOWING_QUEUES {
+        true => limits.connected_bytes(measure, all().map(|one| one.connected.queues).sum()),
+        false => 0,
+    };
+    let largest = all().map(|one| one.largest(connected_bytes));
+    let wanted = GiveWay {
+        connected_bytes,
+        ..limits.give_way(
+            held,
+            largest.fold(Largest::default(), Largest::and),
+            measure,
+        )
+    };
+    let of_group = |(group, sizes): (&GroupId, &QueueSizes)| {
+        let (largest, lanes) = (
+            sizes.largest(connected_bytes),
+            laned.bounds(*group, &wanted),
+        );
+        // Small queues need no stop yet, so most groups hear nothing.
+        let is_near =
+            |bytes: &u64| !lanes.is_empty() || bytes / 2 < largest.yielding.max(largest.keeping);
+        let what = GiveWay {
+            trim_bytes: wanted.trim_bytes.filter(|bytes| *bytes < largest.yielding),
+            stop_bytes: wanted.stop_bytes.filter(is_near),
+            lanes,
+            ..wanted.clone()
+        };
+        (*group, what)
+    };
+    sizes.iter().map(of_group).collect()
 }
 
 /// Tells whether a local replica has got a message lately. `last` is the count of accepted copies, and when it last changed.
@@ -138,7 +169,7 @@ fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, Queue
     for machine in node.machines() {
         if node.backlogs.is_settled(machine.group()) && !outvoted.contains(&machine.group()) {
             let state = machine.read();
-            held.push(state.backlog());
+            held.push(state.backlog().evicted());
             let sessions = state.sessions();
             sizes.insert(
                 machine.group(),
@@ -156,17 +187,23 @@ fn ask(
     group: GroupId,
     what: GiveWay,
 ) {
-    let is_nothing = what.trim_bytes.is_none() && what.stop_bytes.is_none();
+    let is_nothing =
+        what.trim_bytes.is_none() && what.stop_bytes.is_none() && what.resident_bytes.is_none();
+    let cuts = what.trim_bytes.is_some() || what.lanes.iter().any(|lane| lane.trim_bytes.is_some());
     if let Some(last) = asked.get_mut(&group) {
         last.reply.take_if(|reply| reply.now_or_never().is_some());
-        let is_same = last.what == what && what.trim_bytes.is_none();
+        let is_same = last.what == what && !cuts;
         if last.reply.is_some() || is_same && last.at.elapsed() < REPEAT_EVERY {
             return;
         }
     } else if is_nothing {
         return;
     }
-    let reply = Some(incarnation.proposers.session(group, Command::GiveWay(what)));
+    let reply = Some(
+        incarnation
+            .proposers
+            .session(group, Command::GiveWay(what.clone())),
+    );
     if is_nothing {
         asked.remove(&group);
     } else {

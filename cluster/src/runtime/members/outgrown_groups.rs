@@ -140,7 +140,9 @@ pub fn give_up_outgrown(node: &Node, incarnation: &Incarnation, held: BacklogSum
         let size = |id: GroupId| {
             Some((
                 id,
-                budget.resource(node.machine_of(id)?.backlog(), measure).0,
+                budget
+                    .resource(node.machine_of(id)?.backlog().evicted(), measure)
+                    .0,
             ))
         };
         let candidates = outvoted_groups(node, measure).into_iter().filter_map(size);

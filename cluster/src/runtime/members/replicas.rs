@@ -213,7 +213,7 @@ async fn start_replica(
         Arc::clone(&node.meta),
         Box::new(move || {
             weak.upgrade().map_or((0, None), |node| {
-                (node.copies_max(id), Some(node.backlogs.spill_rule()))
+                (node.copies_max(id), Some(node.spill_rule_of(id)))
             })
         }),
         stop.clone(),

@@ -1,6 +1,7 @@
 //! A point-in-time copy of the state of a session group, and the order of its snapshot records. Whatever grows with the number of
 //! clients is shared with the state, and becomes records only when the snapshot is written.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use flotte_cluster_base::machine::FrozenState;
@@ -137,10 +138,11 @@ impl FrozenState for Frozen {
     }
 
     fn chunks(&self) -> Vec<ChunkId> {
-        self.sessions
-            .chunk_ids()
-            .chain(self.shares.iter().flat_map(FrozenSession::chunks))
-            .collect()
+        let of_shares = self.shares.iter().flat_map(FrozenSession::chunks);
+        // Many chunks share the file of a pack.
+        let mut seen = BTreeSet::new();
+        let all = self.sessions.chunk_ids().chain(of_shares);
+        all.filter(|id| seen.insert(*id)).collect()
     }
 }
 

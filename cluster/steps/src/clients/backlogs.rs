@@ -77,6 +77,7 @@ impl Limits {
     pub fn give_way(self, held: BacklogSum, largest: Largest, measure: Measure) -> GiveWay {
         let load = self.load(held, measure);
         let part = |bytes: u64, part: f64| (bytes as f64 * part) as u64;
+        let small = part(self.resource(held, measure).1, RESERVED) / largest.queues.max(1);
         let (trim_bytes, stop_bytes) = if load <= NEAR {
             return GiveWay::default();
         } else if load <= 1.0 {
@@ -88,17 +89,13 @@ impl Limits {
         } else {
             // The largest queue cannot shrink. The others get some room beyond the limit, or they would lose all for it.
             let trim = (load > SPARE).then(|| part(largest.yielding, SPARE * AIM / load));
-            let small = part(self.resource(held, measure).1, RESERVED) / largest.queues.max(1);
-            (
-                trim,
-                part(largest.keeping, (TIGHT - load) / (TIGHT - 1.0)).max(small),
-            )
+            (trim, part(largest.keeping, (TIGHT - load) / (TIGHT - 1.0)))
         };
         GiveWay {
-            trim_bytes,
-            stop_bytes: Some(stop_bytes),
+            trim_bytes: trim_bytes.map(|bytes| bytes.max(small)),
+            stop_bytes: Some(stop_bytes.max(small)),
             measure: measure.into(),
-            connected_bytes: 0,
+            ..GiveWay::default()
         }
     }
 }
@@ -138,7 +135,12 @@ mod tests {
 
     #[test]
     fn the_largest_queue_is_cut_by_the_excess_of_the_fuller_resource() {
-        assert_eq!(asked(2.0, 1_000, 10), (Some(490), Some(490)));
+        assert_eq!(asked(2.0, 10_000, 10), (Some(4_900), Some(4_900)));
+        assert_eq!(
+            asked(2.0, 900, 10),
+            (Some(1_000), Some(1_000)),
+            "all six may take an eighth together"
+        );
         assert_eq!(
             (asked(0.99, 1_000, 10), asked(0.75, 1_000, 10)),
             ((None, Some(1_000)), (None, None))
@@ -150,20 +152,20 @@ mod tests {
         };
         assert!(LIMITS.is_exceeded(held));
         let largest = Largest {
-            yielding: 1_000,
+            yielding: 1_000_000,
             ..Largest::default()
         };
         let asked = LIMITS.give_way(held, largest, LIMITS.measure(held));
         assert_eq!(
             (asked.trim_bytes, asked.measure()),
-            (Some(245), Measure::Whole)
+            (Some(245_000), Measure::Whole)
         );
     }
 
     #[test]
     fn small_queues_lose_nothing_for_a_large_one_that_keeps_its_messages() {
         assert_eq!(asked(1.0625, 100, 16_000), (None, Some(12_000)));
-        assert_eq!(asked(1.25, 1_000, 16_000), (Some(882), Some(1_000)));
+        assert_eq!(asked(1.25, 2_000, 16_000), (Some(1_764), Some(1_000)));
         assert_eq!(
             asked(9.0, 0, 48_000).1,
             Some(1_000),

@@ -20,3 +20,4 @@ pub mod remote;
 pub mod spilling;
 #[cfg(test)]
 mod tests;
+pub mod whole_queues;

@@ -2,14 +2,25 @@
 
 use std::time::{Duration, Instant};
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::BacklogSum;
-use flotte_proto::SpillRule;
+use flotte_proto::{PackRule, SpillRule};
 
 use super::backlogs::Limits;
 
 const CHUNK_COPIES_MAX: u32 = 1_024;
-/// The memory for the head and the tail of a queue with chunks. No shortage cuts those.
+/// The memory for the head and the tail of a queue with chunks, while the cluster cannot evict them.
 pub const QUEUE_MEMORY_BYTES: u64 = 512 << 10;
+/// Parts of the memory limit. From the first on, a leader evicts queues with each entry. From the second on, any node asks for that,
+/// because a group may be idle, or its leader may have more memory. From the third on, loads wait.
+const EVICTING: f64 = 5.0 / 8.0;
+const ASKING: f64 = 6.0 / 8.0;
+const LOADING: f64 = 7.0 / 8.0;
+/// A broadcast may take all free disk space to free this part of the memory limit.
+const SPARE_PART: u64 = 4;
+/// So many small chunks are joined, once all summaries take this part of the memory limit.
+const JOIN_FROM: u32 = 4;
+const JOINING_PART: u64 = 5;
 /// One message may wait for its member for each such part of the free memory.
 const PASSED_BYTES: u64 = 256;
 /// So many messages may always wait for their members.
@@ -18,9 +29,15 @@ const PASSED_MIN: u64 = 4_096;
 const AVERAGED: Duration = Duration::from_secs(60);
 
 /// The rule for the entries that a node writes. A queue is long from `long_copies` unsent copies on; 0 turns chunks off.
-pub fn spill_rule(long_copies: u32, limits: Limits, held: BacklogSum) -> SpillRule {
+pub fn spill_rule(
+    long_copies: u32,
+    limits: Limits,
+    held: BacklogSum,
+    level: FeatureLevel,
+) -> SpillRule {
     let chunk_copies = long_copies.div_ceil(2).min(CHUNK_COPIES_MAX);
-    let begin_copies = if held.chunks.queues * QUEUE_MEMORY_BYTES > limits.memory_bytes / 2 {
+    let has_too_many = held.chunks.queues * QUEUE_MEMORY_BYTES > limits.memory_bytes / 2;
+    let begin_copies = if has_too_many && level < FeatureLevel::PACKS {
         0
     } else if held.memory_bytes > limits.memory_bytes / 8
         || limits.memory_bytes < u64::from(long_copies) << 12
@@ -30,7 +47,6 @@ pub fn spill_rule(long_copies: u32, limits: Limits, held: BacklogSum) -> SpillRu
         long_copies
     };
     let free_bytes = (limits.memory_bytes / 8 * 7).saturating_sub(held.memory_bytes);
-    let clamped = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     SpillRule {
         chunk_copies,
         begin_copies,
@@ -39,7 +55,65 @@ pub fn spill_rule(long_copies: u32, limits: Limits, held: BacklogSum) -> SpillRu
         passed_max: clamped((free_bytes / PASSED_BYTES).max(PASSED_MIN)),
         // A window of long topics or properties must not cause a cut for memory.
         head_kib: clamped((free_bytes / 4) >> 10),
+        packs: None,
     }
+}
+
+/// One measurement of a node, as one of its `groups` sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct GroupMemory {
+    pub limits: Limits,
+    /// What all local replicas hold, and what this one holds.
+    pub held: BacklogSum,
+    pub own: BacklogSum,
+    pub groups: usize,
+}
+
+impl GroupMemory {
+    /// The rule for the group's entries until the next measurement. Its sizes are absolute, so they hold in any burst.
+    /// `pinned_bytes` are those of the group now: a search for more than it can evict would be repeated by each entry.
+    pub fn pack_rule(self, pinned_bytes: u64) -> PackRule {
+        let Self { limits, held, .. } = self;
+        let free_bytes = limits.disk_bytes.saturating_sub(held.disk_bytes);
+        // A small group must not write many small packs for the sake of a large one.
+        let least = (self.limit(EVICTING) / 4 / self.groups.max(1) as u64)
+            .max(pinned_bytes + pinned_bytes / 16);
+        let is_crowded = held.chunks.memory_bytes > limits.memory_bytes / JOINING_PART;
+        PackRule {
+            resident_bytes: self.share(EVICTING).max(least),
+            loading_bytes: self.share(LOADING),
+            spare_percent: clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1)),
+            join_from: JOIN_FROM * u32::from(is_crowded),
+        }
+    }
+
+    /// The resident bytes to which this node asks the group to shrink, if it must.
+    pub fn asked_bytes(self) -> Option<u64> {
+        let is_short = self.held.memory_bytes > self.limit(ASKING);
+        Some(self.share(EVICTING)).filter(|bytes| is_short && *bytes < self.own.resident_bytes)
+    }
+
+    /// The resident bytes of the group at which the node reaches a part of its limit. Free memory is divided equally, and an excess
+    /// in proportion.
+    fn share(self, part: f64) -> u64 {
+        let (limit, own) = (self.limit(part), self.own.resident_bytes);
+        let Some(free) = limit.checked_sub(self.held.memory_bytes) else {
+            let of_copies = |bytes: u64| bytes.saturating_sub(self.held.chunks.memory_bytes) as f64;
+            return (own as f64 * of_copies(limit) / of_copies(self.held.memory_bytes).max(1.0))
+                as u64;
+        };
+        own.saturating_add(free / self.groups.max(1) as u64)
+    }
+
+    /// The summaries of chunks cannot be evicted. So the part applies to what they leave.
+    fn limit(self, part: f64) -> u64 {
+        let summaries = self.held.chunks.memory_bytes.min(self.limits.memory_bytes);
+        summaries + ((self.limits.memory_bytes - summaries) as f64 * part) as u64
+    }
+}
+
+fn clamped(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 /// The size of the backlogs at which the summaries of their chunks take a quarter of a node's memory.
@@ -90,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_spill_sooner_as_the_memory_fills_until_their_heads_take_half_of_it() {
+    fn queues_spill_sooner_as_the_memory_fills_however_many_they_are() {
         let (limits, mut held) = (
             Limits {
                 memory_bytes: 100 << 20,
@@ -98,13 +172,51 @@ mod tests {
             },
             BacklogSum::default(),
         );
-        let begin = |held| spill_rule(16_384, limits, held).begin_copies;
+        let begin = |held| spill_rule(16_384, limits, held, FeatureLevel::PACKS).begin_copies;
         assert_eq!(begin(held), 16_384);
         held.memory_bytes = 20 << 20;
         assert_eq!(begin(held), 2_048);
         held.chunks.queues = 101;
-        assert_eq!(begin(held), 0);
-        assert_eq!(spill_rule(0, limits, held).chunk_copies, 0);
+        assert_eq!(begin(held), 2_048);
+        assert_eq!(
+            spill_rule(16_384, limits, held, FeatureLevel::CHUNKS).begin_copies,
+            0
+        );
+        assert_eq!(
+            spill_rule(0, limits, held, FeatureLevel::PACKS).chunk_copies,
+            0
+        );
+    }
+
+    #[test]
+    fn groups_share_the_free_memory_equally_and_an_excess_in_proportion() {
+        let sum = |bytes| BacklogSum {
+            memory_bytes: bytes,
+            resident_bytes: bytes,
+            ..BacklogSum::default()
+        };
+        let of = |own, held| GroupMemory {
+            limits: Limits {
+                memory_bytes: 8_000,
+                disk_bytes: 0,
+            },
+            held: sum(held),
+            own: sum(own),
+            groups: 2,
+        };
+        let allowed = |own, held, pinned| of(own, held).pack_rule(pinned).resident_bytes;
+        assert_eq!(
+            [allowed(100, 3_000, 0), allowed(4_000, 10_000, 0)],
+            [1_100, 2_000]
+        );
+        assert_eq!(
+            [allowed(100, 10_000, 0), allowed(4_000, 10_000, 3_200)],
+            [625, 3_400]
+        );
+        assert_eq!(
+            [of(4_000, 5_500), of(4_000, 10_000)].map(GroupMemory::asked_bytes),
+            [None, Some(2_000)]
+        );
     }
 
     #[test]

@@ -354,7 +354,11 @@ impl Iterator for Merge {
                 continue;
             };
             let copies = lists(holders.iter().filter_map(|at| self.tails[*at].pop()));
-            self.unseen.extend(holders);
+            // These tails go on first. Otherwise all tails would hold a chunk in memory at the same time.
+            holders
+                .into_iter()
+                .rev()
+                .for_each(|at| self.unseen.push_front(at));
             let records = move |copies| queued(message.clone(), copies);
             return Some(Box::new(copies.into_iter().flat_map(records)));
         }

@@ -1,16 +1,18 @@
 //! Keeps the queues of a group within the budget of the nodes that hold it. A node measures its own backlogs, and puts its
 //! conclusion into the log. So all replicas drop the same copies, although their memory and their files differ.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::iter::Sum;
 
+use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
-use super::queue::Queue;
+use super::queue::{Queue, is_broadcast};
 use super::{ChunkSum, Session, SessionNo, Sessions, Sums};
 use crate::group::{QueueOwner, QueueRules};
 
@@ -27,6 +29,10 @@ pub struct BacklogSum {
     pub memory_bytes: u64,
     /// The memory if all payloads were in files.
     pub least_memory_bytes: u64,
+    /// An estimate of the memory without the chunks, which is the same at all replicas. Evictions go by it.
+    pub resident_bytes: u64,
+    /// The part of `resident_bytes` that cannot go to the disk, as far as the last eviction has found.
+    pub pinned_bytes: u64,
     /// The size in a snapshot, plus what the chunks count.
     pub disk_bytes: u64,
     pub chunks: ChunkSum,
@@ -54,6 +60,18 @@ impl BacklogSum {
             + self.chunks.memory_bytes / 5
     }
 
+    /// This sum, if all that can go to the disk were there. Only that memory is a reason to drop or refuse messages.
+    pub fn evicted(self) -> Self {
+        let evictable = self.resident_bytes.saturating_sub(self.pinned_bytes) as f64;
+        let of_copies = self.memory_bytes.saturating_sub(self.chunks.memory_bytes) as f64;
+        let freed = of_copies * evictable / self.resident_bytes.max(1) as f64;
+        Self {
+            memory_bytes: self.memory_bytes.saturating_sub(freed as u64),
+            resident_bytes: self.pinned_bytes,
+            ..self
+        }
+    }
+
     /// How much larger this is than `before`.
     pub fn beyond(self, before: Self) -> Self {
         Self {
@@ -62,6 +80,8 @@ impl BacklogSum {
             least_memory_bytes: self
                 .least_memory_bytes
                 .saturating_sub(before.least_memory_bytes),
+            resident_bytes: self.resident_bytes.saturating_sub(before.resident_bytes),
+            pinned_bytes: self.pinned_bytes.saturating_sub(before.pinned_bytes),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
             chunks: self.chunks.zip(before.chunks, u64::saturating_sub),
             inflow_bytes: self.inflow_bytes.saturating_sub(before.inflow_bytes),
@@ -76,6 +96,8 @@ impl Sum for BacklogSum {
             copies: sum.copies + one.copies,
             memory_bytes: sum.memory_bytes + one.memory_bytes,
             least_memory_bytes: sum.least_memory_bytes + one.least_memory_bytes,
+            resident_bytes: sum.resident_bytes + one.resident_bytes,
+            pinned_bytes: sum.pinned_bytes + one.pinned_bytes,
             disk_bytes: sum.disk_bytes + one.disk_bytes,
             chunks: sum.chunks.zip(one.chunks, u64::saturating_add),
             inflow_bytes: sum.inflow_bytes + one.inflow_bytes,
@@ -107,15 +129,46 @@ impl Largest {
 }
 
 /// The largest queues of a group, without and with a connected reader.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueSizes {
     pub offline: Largest,
     pub connected: Largest,
+    /// The lanes that count together with those in other groups. The other fields leave them out.
+    pub lanes: Vec<LaneSize>,
+}
+
+/// One lane of a shared queue or of a sink.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LaneSize {
+    /// As in [`flotte_proto::LaneBound`].
+    pub name: Bytes,
+    /// The same for all lanes of one queue.
+    pub queue: Bytes,
+    pub bytes: u64,
+    /// The lane may drop old copies.
+    pub yields: bool,
+    pub is_connected: bool,
 }
 
 impl QueueSizes {
+    /// Counts a queue that holds messages.
+    pub fn add(&mut self, bytes: u64, yields: bool, is_connected: bool) {
+        let largest = if is_connected {
+            &mut self.connected
+        } else {
+            &mut self.offline
+        };
+        let size = if yields {
+            &mut largest.yielding
+        } else {
+            &mut largest.keeping
+        };
+        *size = bytes.max(*size);
+        largest.queues += 1;
+    }
+
     /// The largest queues, if those with a connected reader count only above `connected_bytes`.
-    pub fn largest(self, connected_bytes: u64) -> Largest {
+    pub fn largest(&self, connected_bytes: u64) -> Largest {
         let counted = |bytes: u64| if bytes > connected_bytes { bytes } else { 0 };
         self.offline.and(Largest {
             yielding: counted(self.connected.yielding),
@@ -127,10 +180,25 @@ impl QueueSizes {
 
 /// A queue, as a shortage sees it.
 pub(super) struct Candidate<'a> {
+    /// The client id, or the shared subscription.
+    pub name: &'a [u8],
+    /// For a lane: the name that all lanes of its queue have in common.
+    pub lane_of: Option<&'a [u8]>,
     pub queue: &'a Queue,
+    /// Of its memory, only a broadcast may have to stay.
+    pub is_evictable: bool,
     /// The queue may drop old copies.
     pub yields: bool,
     pub is_connected: bool,
+}
+
+impl Candidate<'_> {
+    fn size(&self, measure: Measure) -> u64 {
+        match measure {
+            Measure::Resident if self.is_evictable => self.queue.broadcast_bytes(),
+            _ => self.queue.size(measure),
+        }
+    }
 }
 
 /// From which size on a queue must not grow. The default has no such size.
@@ -139,6 +207,10 @@ pub struct Ceiling {
     offline: Bounds,
     /// Never below `offline`.
     connected: Bounds,
+    /// Evictions keep the queues within the memory.
+    evicts: bool,
+    /// So many queues get the message that it may be too large for the disk.
+    is_for_broadcast: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -149,6 +221,30 @@ struct Bounds {
 }
 
 impl Ceiling {
+    /// The ceiling for a message that this many sessions get.
+    pub(super) fn for_holders(self, holders: usize) -> Self {
+        let is_for_broadcast = self.evicts && is_broadcast(holders as u64);
+        Self {
+            is_for_broadcast,
+            ..self
+        }
+    }
+
+    /// The ceiling for the lane with this name.
+    pub(super) fn for_lane(mut self, name: &[u8], stops: &[StopRecord], now_ms: u64) -> Self {
+        let stops = stops.iter().filter(|stop| now_ms < stop.until_ms);
+        for lane in stops
+            .flat_map(|stop| &stop.lanes)
+            .filter(|lane| lane.name == name)
+        {
+            for bounds in [&mut self.offline, &mut self.connected] {
+                bounds.whole_bytes =
+                    Some(bounds.whole_bytes.unwrap_or(u64::MAX).min(lane.stop_bytes));
+            }
+        }
+        self
+    }
+
     /// The limits for the next message. A queue that must not grow counts as full, so its overflow policy applies.
     pub(super) fn narrow(
         self,
@@ -157,9 +253,30 @@ impl Ceiling {
         is_connected: impl FnOnce() -> bool,
     ) -> QueueLimits {
         let overflow = limits.overflow();
-        if self.offline.stop(queue, overflow)
-            && (self.connected.stop(queue, overflow) || !is_connected())
-        {
+        let is_connected = LazyCell::new(is_connected);
+        let holds = |check: &dyn Fn(Bounds) -> bool| {
+            check(self.offline) && (check(self.connected) || !*is_connected)
+        };
+        let stops = if !self.evicts {
+            holds(&|bounds| {
+                bounds.stops_for_disk(queue) || bounds.stops_for_memory(queue, overflow)
+            })
+        } else if holds(&|bounds| bounds.stops_for_disk(queue)) {
+            true
+        } else if self.is_for_broadcast {
+            let stops = holds(&|bounds| bounds.stops_broadcast(queue));
+            // The oldest copy is on disk, so replacing it would save no memory.
+            if stops && queue.has_chunks() && overflow == Overflow::DropOld {
+                limits.set_overflow(Overflow::DropNew);
+            }
+            stops
+        } else {
+            // The window of a reader stays in memory.
+            holds(&|bounds| bounds.stops_for_memory(queue, overflow))
+                && *is_connected
+                && !queue.is_paged()
+        };
+        if stops {
             limits.messages = limits.messages.min(queue.counted().copies.max(1) as u32);
         }
         limits
@@ -167,16 +284,27 @@ impl Ceiling {
 }
 
 impl Bounds {
-    fn stop(self, queue: &Queue, overflow: Overflow) -> bool {
-        let reaches = |max: Option<u64>, size: u64| max.is_some_and(|max| size >= max);
+    fn stops_for_disk(self, queue: &Queue) -> bool {
+        reaches(self.whole_bytes, queue.size(Measure::Whole))
+    }
+
+    fn stops_for_memory(self, queue: &Queue, overflow: Overflow) -> bool {
         let resident_bytes = queue.size(Measure::Resident);
         // With chunks, the oldest copy is on disk, so replacing it would save no memory. Such a queue is only cut.
         let saves_memory =
             || !queue.is_paged() || resident_bytes > 0 && overflow != Overflow::DropOld;
-        reaches(self.whole_bytes, queue.size(Measure::Whole))
-            || reaches(self.resident_bytes, resident_bytes) && saves_memory()
+        reaches(self.resident_bytes, resident_bytes) && saves_memory()
             || reaches(self.copies, queue.len().into()) && !queue.is_paged()
     }
+
+    fn stops_broadcast(self, queue: &Queue) -> bool {
+        let resident = queue.resident_size();
+        reaches(self.resident_bytes, resident.bytes) || reaches(self.copies, resident.copies)
+    }
+}
+
+fn reaches(max: Option<u64>, size: u64) -> bool {
+    max.is_some_and(|max| size >= max)
 }
 
 /// The work of one command that shrinks queues.
@@ -208,8 +336,16 @@ impl Sessions {
     pub(in crate::group) fn backlog(&self, is_restoring: bool) -> BacklogSum {
         let (copies, stored) = (self.resident_copies(), self.counts.stored);
         let fixed = copies * BacklogSum::COPY_MEMORY_BYTES + stored.chunks.memory_bytes;
+        let resident_bytes = self.resident_bytes();
+        let pinned_bytes = self
+            .paging
+            .rule
+            .packs
+            .map_or(u64::MAX, |_| self.paging.pinned_bytes);
         BacklogSum {
             copies,
+            resident_bytes,
+            pinned_bytes: pinned_bytes.min(resident_bytes),
             memory_bytes: stored.memory + fixed,
             least_memory_bytes: stored.least_memory + fixed,
             disk_bytes: stored.disk
@@ -222,6 +358,15 @@ impl Sessions {
         }
     }
 
+    /// See [`BacklogSum::resident_bytes`].
+    pub(super) fn resident_bytes(&self) -> u64 {
+        self.counts.stored.resident + self.resident_copies() * BacklogSum::COPY_MEMORY_BYTES
+    }
+
+    fn evicts(&self) -> bool {
+        self.paging.rule.packs.is_some()
+    }
+
     fn resident_copies(&self) -> u64 {
         self.counts
             .queued()
@@ -230,20 +375,26 @@ impl Sessions {
 
     /// Takes time in proportion to the number of queues that hold messages.
     pub fn sizes(&self, measure: Measure) -> QueueSizes {
-        let sessions = self.all.busy().map(|(_, one)| one.candidate());
+        let sessions = self.all.busy().map(|(_, one)| one.candidate(self.evicts()));
         let shares = self.shares.candidates().map(|(_, one)| one);
+        let joins_lanes = measure == Measure::Whole && self.level >= FeatureLevel::WHOLE_QUEUES;
         let mut sizes = QueueSizes::default();
-        for one in sessions.chain(shares) {
-            let largest = match one.is_connected {
-                true => &mut sizes.connected,
-                false => &mut sizes.offline,
-            };
-            let size = match one.yields {
-                true => &mut largest.yielding,
-                false => &mut largest.keeping,
-            };
-            *size = one.queue.size(measure).max(*size);
-            largest.queues += u64::from(one.queue.len() > 0);
+        for one in sessions.chain(shares).filter(|one| one.queue.len() > 0) {
+            let Candidate {
+                yields,
+                is_connected,
+                ..
+            } = one;
+            match one.lane_of.filter(|_| joins_lanes) {
+                Some(queue) => sizes.lanes.push(LaneSize {
+                    name: Bytes::copy_from_slice(one.name),
+                    queue: Bytes::copy_from_slice(queue),
+                    bytes: one.size(measure),
+                    yields,
+                    is_connected,
+                }),
+                None => sizes.add(one.size(measure), yields, is_connected),
+            }
         }
         sizes
     }
@@ -274,11 +425,19 @@ impl Sessions {
                 |stop| stop.bytes.max(stop.connected_bytes),
                 self.copies_max + spare,
             ),
+            evicts: self.evicts(),
+            is_for_broadcast: false,
         }
     }
 
     /// Applies what a node asks for because its backlogs are at their limit.
-    pub(in crate::group) fn give_way(&mut self, from: NodeId, asked: GiveWay, now_ms: u64) {
+    pub(in crate::group) fn give_way(&mut self, from: NodeId, mut asked: GiveWay, now_ms: u64) {
+        if self.level < FeatureLevel::WHOLE_QUEUES {
+            asked.lanes.clear();
+        }
+        if let Some((packs, bytes)) = self.paging.rule.packs.as_mut().zip(asked.resident_bytes) {
+            packs.resident_bytes = packs.resident_bytes.min(bytes);
+        }
         self.stops
             .retain(|stop| stop.node_id != from.0 && now_ms < stop.until_ms);
         self.stops.extend(asked.stop_bytes.map(|bytes| StopRecord {
@@ -287,52 +446,65 @@ impl Sessions {
             until_ms: now_ms + STOP_MS,
             measure: asked.measure,
             connected_bytes: asked.connected_bytes,
+            lanes: asked.lanes.clone(),
         }));
-        if let Some(bytes) = asked.trim_bytes {
-            step_over(self.queue_count(), || self.trim(bytes, asked, now_ms));
+        if asked.trim_bytes.is_some() || asked.lanes.iter().any(|lane| lane.trim_bytes.is_some()) {
+            step_over(self.queue_count(), || self.trim(&asked, now_ms));
         }
     }
 
     /// Shrinks the queues that may drop old copies, the largest first. Expired copies go before others.
-    fn trim(&mut self, bytes: u64, asked: GiveWay, now_ms: u64) {
+    fn trim(&mut self, asked: &GiveWay, now_ms: u64) {
         let mut cut = Cut {
-            bytes,
+            bytes: 0,
             measure: asked.measure(),
             copies_left: TRIMMED_MAX,
             now_ms,
         };
-        for (_, yielding, bytes) in self.yielding_above(bytes, asked) {
-            cut.bytes = bytes;
+        // A packed chunk goes whole, so its queue may lose too much. The next queues then lose that much less.
+        let (mut credit, evicts) = (0, self.evicts());
+        for (_, yielding, bytes) in self.yielding_above(asked) {
+            cut.bytes = bytes + credit;
             match yielding {
                 _ if cut.copies_left == 0 => return,
                 Yielding::Share(text) => self.shares.trim(&text, &mut cut, &mut self.counts),
                 Yielding::Session(_, slot) => {
-                    if let Some(session) = self.all.get_mut(slot) {
-                        self.sums.subtract(Sums::of(session));
-                        let end = session.protected_end();
-                        session.queue.trim(&mut cut, end, &mut self.counts);
-                        self.paging.note(slot, session);
-                        self.sums.add(Sums::of(session));
+                    let Some(session) = self.all.get_mut(slot) else {
+                        continue;
+                    };
+                    self.sums.subtract(Sums::of(session));
+                    let (end, queue) = (session.protected_end(), &mut session.queue);
+                    if evicts && cut.measure == Measure::Resident {
+                        queue.drop_broadcasts(&mut cut, end, &mut self.counts);
+                    } else {
+                        queue.trim(&mut cut, end, &mut self.counts);
                     }
+                    if self.level >= FeatureLevel::PACKS && cut.measure == Measure::Whole {
+                        credit = cut.bytes.saturating_sub(queue.size(Measure::Whole));
+                    }
+                    self.paging.note(slot, session);
+                    self.sums.add(Sums::of(session));
                 }
             }
         }
     }
 
     /// The queues to cut, each with its size before and after. Slots differ between replicas, so names order equal queues.
-    fn yielding_above(&self, bytes: u64, asked: GiveWay) -> Vec<(Reverse<u64>, Yielding, u64)> {
+    fn yielding_above(&self, asked: &GiveWay) -> Vec<(Reverse<u64>, Yielding, u64)> {
         let sizes = |one: Candidate<'_>| {
-            let spared = if one.is_connected {
-                asked.connected_bytes
-            } else {
-                0
-            };
-            let (before, after) = (one.queue.size(asked.measure()), bytes.max(spared));
+            let spared = asked.connected_bytes * u64::from(one.is_connected);
+            let lane = one
+                .lane_of
+                .and_then(|_| asked.lanes.iter().find(|lane| lane.name == one.name));
+            let after = lane.map_or(asked.trim_bytes.map(|bytes| bytes.max(spared)), |lane| {
+                lane.trim_bytes
+            })?;
+            let before = one.size(asked.measure());
             (one.yields && before > after).then_some((Reverse(before), after))
         };
         let mut found = Vec::new();
         for (slot, one) in self.all.busy() {
-            if let Some((before, after)) = sizes(one.candidate()) {
+            if let Some((before, after)) = sizes(one.candidate(self.evicts())) {
                 found.push((before, Yielding::Session((*one.client).into(), slot), after));
             }
         }
@@ -387,9 +559,13 @@ impl Sessions {
                 stored.add(message);
             }
         }
+        let mut files = std::collections::BTreeSet::new();
         for queue in &queues {
             stored.chunks.queues += u64::from(queue.has_chunks());
-            queue.chunks().for_each(|chunk| stored.chunks.add(chunk));
+            for chunk in queue.chunks() {
+                let one = ChunkSum::of(chunk, files.insert(chunk.file.id()));
+                stored.chunks = stored.chunks.zip(one, u64::saturating_add);
+            }
         }
         assert_eq!(stored, self.counts.stored);
     }
@@ -405,10 +581,15 @@ impl Session {
         self.queue.protected_end(&self.limits, self.is_connected)
     }
 
-    fn candidate(&self) -> Candidate<'_> {
+    fn candidate(&self, evicts: bool) -> Candidate<'_> {
         let drops_old = self.limits.overflow() == Overflow::DropOld;
+        let is_lane = LaneId::fits(&self.client) && !LaneId::is_dead(&self.client);
+        let lane_of = is_lane.then(|| self.client.rsplitn(2, |byte| *byte == b'/').last());
         Candidate {
+            name: &self.client,
+            lane_of: lane_of.flatten(),
             queue: &self.queue,
+            is_evictable: evicts && (!self.is_connected || self.queue.is_paged()),
             yields: drops_old && self.queue.can_drop_from(self.protected_end()),
             is_connected: self.has_reader(),
         }

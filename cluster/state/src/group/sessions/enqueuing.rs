@@ -128,6 +128,7 @@ impl Sessions {
             To::Subscribers { publisher, owner } => {
                 let topic = std::str::from_utf8(&message.topic).unwrap_or_default();
                 let matches = self.matches(topic, publisher);
+                ceiling = ceiling.for_holders(matches.len());
                 step_over(matches.len(), || {
                     for matched in matches {
                         if self.level < FeatureLevel::EQUAL_CEILING {

@@ -76,6 +76,8 @@ pub struct StoredBytes {
     pub memory: u64,
     /// The memory if all payloads were in files.
     pub least_memory: u64,
+    /// See [`Stored::resident_bytes`].
+    pub resident: u64,
     pub disk: u64,
     /// The other fields leave the chunks out.
     pub chunks: ChunkSum,
@@ -93,6 +95,7 @@ impl StoredBytes {
     pub(super) fn add(&mut self, message: &Stored) {
         self.memory += message.memory_bytes();
         self.least_memory += message.least_memory_bytes();
+        self.resident += message.resident_bytes();
         self.disk += message.disk_bytes();
         self.chunks.exempt_bytes += message.exempt_bytes();
     }
@@ -104,6 +107,7 @@ impl StoredBytes {
             self.least_memory = self
                 .least_memory
                 .saturating_sub(message.least_memory_bytes());
+            self.resident = self.resident.saturating_sub(message.resident_bytes());
             self.disk = self.disk.saturating_sub(message.disk_bytes());
             self.chunks.exempt_bytes = self
                 .chunks

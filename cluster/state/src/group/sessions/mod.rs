@@ -34,7 +34,7 @@ use std::sync::Arc;
 pub use backlog::{Backlog, EndedBacklog, Expiry};
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};
-pub use ceiling::{BacklogSum, Ceiling, Largest, QueueSizes};
+pub use ceiling::{BacklogSum, Ceiling, LaneSize, Largest, QueueSizes};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
@@ -452,6 +452,7 @@ impl Sessions {
                 now_ms,
                 level: self.level,
                 ceiling,
+                stops: &self.stops,
                 updates,
             },
         )

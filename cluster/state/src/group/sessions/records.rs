@@ -1,6 +1,6 @@
 //! Converts sessions to and from snapshot records.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use foldhash::fast::RandomState;
 
 use super::counts::{Counts, Sums};
 use super::filters::Subscriber;
-use super::queue::{Chunk, Queue, QueueEntry, Stage};
+use super::queue::{Chunk, LiveBytes, Packed, Queue, QueueEntry, Stage};
 use super::replays::Replays;
 use super::subscriptions::{Entry, Subscriptions, parse};
 use super::{PayloadDir, PayloadFiles, Session, SessionNo, Sessions, Slots, Stored};
@@ -102,6 +102,7 @@ impl Written {
 #[derive(Debug, Default)]
 pub(in crate::group) struct Reading {
     messages: HashMap<u64, Arc<Stored>, RandomState>,
+    packs: BTreeMap<ChunkId, LiveBytes>,
     /// The queue whose copies come next.
     queue: Option<ReadQueue>,
 }
@@ -384,15 +385,26 @@ impl Sessions {
     pub(in crate::group) fn restore_chunk(
         &mut self,
         mut record: ChunkRecord,
-        read: &Reading,
+        read: &mut Reading,
     ) -> Result<(), String> {
         let (id, summary) = ChunkId::decode(&record.id)
             .next()
             .zip(record.summary.take())
             .ok_or("an incomplete chunk record")?;
+        let packed = record.place.map(|place| Packed {
+            place,
+            live: Arc::clone(read.packs.entry(id).or_default()),
+        });
+        if record
+            .place
+            .is_some_and(|place| place.offset.saturating_add(place.bytes) > id.bytes)
+        {
+            return Err("a chunk beyond the end of its pack".into());
+        }
         let chunk = Chunk {
             file: self.paging.store.file(id),
             summary,
+            packed,
         };
         self.extend_queue(read, |queue, counts| {
             queue.restore_chunk(chunk, &record, counts);

@@ -83,6 +83,7 @@ impl Sessions {
             let Some(session) = self.get(*number) else {
                 continue;
             };
+            let ceiling = ceiling.for_lane(&session.client, &self.stops, now_ms);
             // A dead letter without room stays in its first lane. So it must not count as dropped.
             let is_dead = LaneId::is_dead(&session.client);
             let is_full = || {

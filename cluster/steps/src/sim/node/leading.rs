@@ -9,7 +9,7 @@ use flotte_cluster_base::replica::ProposeError;
 use flotte_cluster_state::leader::{Draft, Screening, not_leader, responses};
 use flotte_cluster_state::state_time::LeaderClock;
 use flotte_proto::envelope::Body;
-use flotte_proto::{Batch, ProposeRequest, SpillRule};
+use flotte_proto::{Batch, PackRule, ProposeRequest, SpillRule};
 
 use super::process::{Asker, Process, Then, ms};
 use crate::sim::world::ctx::{Ctx, id_of};
@@ -90,6 +90,13 @@ impl Process {
                 passed_max: 64,
                 free_mib: 0,
                 head_kib: 0,
+                // Every second leader is short of memory.
+                packs: (term % 2 == 0).then_some(PackRule {
+                    resident_bytes: 1 << 10,
+                    loading_bytes: 2 << 10,
+                    spare_percent: 10_000,
+                    join_from: 2,
+                }),
             };
             draft.spill((term % 4 != 3).then_some(rule), level);
             // The entry of a node that only believes that it leads is never applied.

@@ -1,6 +1,7 @@
 //! Moves the copies of long queues between memory and chunks. Commands only note the queues that they change. A [`Round`] then
 //! serves those, as the last part of applying the entry.
 
+mod packing;
 mod round;
 mod sum;
 
@@ -8,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_chunks::ChunkStore;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::{DropExpired, SpillRule};
@@ -38,6 +40,9 @@ pub(in crate::group) struct Paging {
     noted: Vec<u32>,
     /// The queues that a round has left with work. It only speeds up the leader's sweep, so it may differ between replicas.
     unfinished: BTreeSet<QueueName>,
+    /// The resident bytes that the last eviction could not free, or 0 if it has freed enough. Only this node's own proposals
+    /// depend on it, so it may differ between replicas.
+    pub(super) pinned_bytes: u64,
 }
 
 /// Slots differ between replicas, so names give the order.
@@ -70,7 +75,7 @@ impl Paging {
 impl Sessions {
     /// The command that lets the queues go on which the last rounds have left with work.
     pub fn unfinished(&self) -> Option<DropExpired> {
-        self.paging.unfinished.first()?;
+        (!self.paging.unfinished.is_empty() || self.has_sparse_packs()).then_some(())?;
         let mut command = DropExpired::default();
         for name in self.paging.unfinished.iter().take(NAMED_MAX) {
             match name {
@@ -85,7 +90,9 @@ impl Sessions {
         Some(command)
     }
 
-    pub(in crate::group) fn set_spill_rule(&mut self, rule: SpillRule) {
+    pub(in crate::group) fn set_spill_rule(&mut self, mut rule: SpillRule) {
+        rule.packs
+            .take_if(|_| self.level < FeatureLevel::PACKS || rule.chunk_copies == 0);
         (self.paging.rule, self.shares.spill_rule) = (rule, rule);
     }
 }
@@ -131,6 +138,7 @@ impl Session {
             from,
             size,
             protected_end,
+            has_reader: self.has_reader(),
             may_load: self.queue.head_resident_bytes()
                 < HEAD_MEMORY_MIN.max(u64::from(rule.head_kib) << 10),
             may_expire,

@@ -9,6 +9,7 @@ use flotte_cluster_chunks::{ChunkFile, ChunkStore};
 use flotte_proto::{ChunkCopy, SpillRule};
 
 use super::QueueName;
+use super::packing::Packing;
 use crate::group::sessions::queue::{Chunk, Demand, Queue, Size, Step};
 use crate::group::sessions::shares::{Apply, ParkingStep, Shares};
 use crate::group::sessions::{Counts, PayloadFiles, Sessions, Sums, Updates};
@@ -20,28 +21,35 @@ const QUEUE_EFFORT_MAX: u32 = 8 * IO_EFFORT;
 const ROUND_EFFORT_MAX: u32 = 24 * IO_EFFORT;
 /// Parking leaves enough for a load and a spill.
 const PARKING_EFFORT_MAX: u32 = QUEUE_EFFORT_MAX - 2 * IO_EFFORT;
+/// While the memory is short, one round gives a chunk to this many readers that have nothing to read. The others wait.
+const STARVED_LOADS_MAX: u32 = 4;
 
 #[derive(Debug)]
 pub struct Round {
     store: ChunkStore,
-    rule: SpillRule,
+    pub(super) rule: SpillRule,
     group: GroupId,
     index: u64,
-    now_ms: u64,
+    pub(super) now_ms: u64,
     /// The last one is being served.
     queues: Vec<QueueName>,
     /// What "drop-old" has still to apply to that queue.
     limit: Option<Size>,
     queue_effort: u32,
     effort: u32,
+    /// The memory allows any load, as of the current step.
+    has_room: bool,
+    starved_loads: u32,
+    /// It follows the queues.
+    pub(super) packing: Packing,
     created: u32,
-    io: Option<Io>,
+    pub(super) io: Option<Io>,
     /// The result of the last read.
-    content: Option<Vec<ChunkCopy>>,
+    pub(super) content: Option<Vec<ChunkCopy>>,
 }
 
 #[derive(Debug)]
-enum Io {
+pub(super) enum Io {
     Write(Vec<ChunkFile>),
     /// With the chunk that will be read next.
     Read(Arc<Chunk>, Option<Arc<Chunk>>),
@@ -56,14 +64,14 @@ enum Progress {
 }
 
 impl Sessions {
-    /// Returns `None` if the entry has changed no long queue.
+    /// Returns `None` if the entry has changed no long queue, and no packing is due.
     pub(in crate::group) fn begin_round(
         &mut self,
         group: GroupId,
         index: u64,
         now_ms: u64,
     ) -> Option<Round> {
-        if self.paging.noted.is_empty() && self.shares.noted.is_empty() {
+        if self.paging.noted.is_empty() && self.shares.noted.is_empty() && !self.needs_packing() {
             return None;
         }
         let mut slots = std::mem::take(&mut self.paging.noted);
@@ -89,6 +97,9 @@ impl Sessions {
             limit: None,
             queue_effort: 0,
             effort: 0,
+            has_room: true,
+            starved_loads: 0,
+            packing: Packing::default(),
             created: 0,
             io: None,
             content: None,
@@ -104,9 +115,21 @@ impl Sessions {
         while round.io.is_none()
             && let Some(name) = round.queues.last().cloned()
         {
+            round.has_room = self.has_room_to_load();
             let progress = match &name {
-                QueueName::Session(_, slot) => self.step_session(*slot, round, updates)?,
-                QueueName::Share(text) => self.step_share(text, round, updates)?,
+                QueueName::Session(..) => self
+                    .page_queue(
+                        &name,
+                        round.now_ms,
+                        updates,
+                        |queue, demand, files, counts| round.step(queue, demand, files, counts),
+                    )
+                    .unwrap_or(Ok(Progress::Done))?,
+                QueueName::Share(text) => {
+                    self.page_shares(round.now_ms, updates, |shares, apply| {
+                        round.step_share(shares, text, apply)
+                    })?
+                }
             };
             if progress == Progress::Postponed {
                 self.paging.unfinished.insert(name);
@@ -116,22 +139,30 @@ impl Sessions {
                 (round.limit, round.queue_effort) = (None, 0);
             }
         }
+        self.advance_packing(round, updates)?;
         self.shares.noted.clear();
         Ok(round.io.is_some())
     }
 
-    fn step_session(
+    /// Changes a queue, and tells its readers about new copies in its head. Returns `None` if the queue does not exist.
+    pub(super) fn page_queue<R>(
         &mut self,
-        slot: u32,
-        round: &mut Round,
+        name: &QueueName,
+        now_ms: u64,
         updates: &mut Updates,
-    ) -> io::Result<Progress> {
-        let Some(session) = self.all.get_mut(slot) else {
-            return Ok(Progress::Done);
+        change: impl FnOnce(&mut Queue, Demand, &mut PayloadFiles, &mut Counts) -> R,
+    ) -> Option<R> {
+        let session = match name {
+            QueueName::Session(_, slot) => self.all.get_mut(*slot)?,
+            QueueName::Share(text) => {
+                return self.page_shares(now_ms, updates, |shares, apply| {
+                    shares.page_queue(text, apply, change)
+                });
+            }
         };
         self.sums.subtract(Sums::of(session));
-        let (demand, head_end) = (session.demand(round.rule), session.queue.head_end());
-        let progress = round.step(
+        let (demand, head_end) = (session.demand(self.paging.rule), session.queue.head_end());
+        let result = change(
             &mut session.queue,
             demand,
             &mut self.files,
@@ -141,20 +172,20 @@ impl Sessions {
         if session.queue.head_end() > head_end && session.has_reader() {
             updates.members.push(Arc::clone(&session.client));
         }
-        progress
+        Some(result)
     }
 
-    fn step_share(
+    fn page_shares<R>(
         &mut self,
-        text: &str,
-        round: &mut Round,
+        now_ms: u64,
         updates: &mut Updates,
-    ) -> io::Result<Progress> {
-        let (shares, mut apply) = self.apply_to_shares(round.now_ms);
-        let progress = round.step_share(shares, text, &mut apply);
+        change: impl FnOnce(&mut Shares, &mut Apply<'_>) -> R,
+    ) -> R {
+        let (shares, mut apply) = self.apply_to_shares(now_ms);
+        let result = change(shares, &mut apply);
         updates.members.append(&mut apply.updates.members);
         updates.moves |= apply.updates.moves;
-        progress
+        result
     }
 }
 
@@ -165,8 +196,9 @@ impl Round {
             // After a failure the chunk stays in memory, and no snapshot succeeds without it.
             Some(Io::Write(files)) => files.iter().for_each(|file| drop(file.flush())),
             Some(Io::Read(chunk, next)) => {
-                self.content = Some(chunk.decode(chunk.file.load()?)?);
-                next.inspect(|next| next.file.read_ahead());
+                self.content = Some(chunk.load()?);
+                next.filter(|next| next.packed.is_none())
+                    .inspect(|next| next.file.read_ahead());
             }
             None => {}
         }
@@ -223,14 +255,29 @@ impl Round {
                 return Ok(Progress::GoesOn);
             }
         }
-        let next = queue.next_step(demand, self.rule, self.now_ms);
+        let wanted = queue.next_step(demand, self.rule, self.now_ms);
+        let is_starved = queue.head_end() <= demand.from;
+        let waits = wanted == Some(Step::Load)
+            && !self.has_room
+            && !(demand.has_reader && is_starved && self.starved_loads < STARVED_LOADS_MAX);
+        let next = match waits {
+            true => queue.next_step(
+                Demand {
+                    may_load: false,
+                    ..demand
+                },
+                self.rule,
+                self.now_ms,
+            ),
+            false => wanted.clone(),
+        };
         let is_due = |step: &Step| {
             self.queue_effort < QUEUE_EFFORT_MAX
                 && (*step == Step::Load || self.effort < ROUND_EFFORT_MAX)
         };
-        let Some(step) = next.clone().filter(is_due) else {
+        let Some(step) = next.filter(is_due) else {
             queue.end_steps(self.now_ms);
-            return Ok(next.map_or(Progress::Done, |_| Progress::Postponed));
+            return Ok(wanted.map_or(Progress::Done, |_| Progress::Postponed));
         };
         let effort = if matches!(step, Step::Keep(_) | Step::Expire(_)) {
             1
@@ -240,12 +287,16 @@ impl Round {
         match (step, self.content.take()) {
             (Step::Load, None) => return Ok(self.ask(queue, 0)),
             (Step::Rewrite(number), None) => return Ok(self.ask(queue, number)),
-            (Step::Load, Some(copies)) => queue.load(
-                copies,
-                demand.may_expire.then_some(self.now_ms),
-                files,
-                counts,
-            ),
+            (Step::Load, Some(copies)) => {
+                self.starved_loads += u32::from(!self.has_room);
+                queue.load(
+                    0,
+                    copies,
+                    demand.may_expire.then_some(self.now_ms),
+                    files,
+                    counts,
+                );
+            }
             (Step::Rewrite(number), Some(copies)) => {
                 let end = queue.unpack(number, copies, self.now_ms, files, counts);
                 if let Some(places) = queue.to_repack(number, end, demand, self.rule) {
@@ -267,7 +318,7 @@ impl Round {
         Progress::GoesOn
     }
 
-    fn create(&mut self, data: Bytes) -> ChunkFile {
+    pub(super) fn create(&mut self, data: Bytes) -> ChunkFile {
         let file = self
             .store
             .create(self.group, self.index, self.created, data);

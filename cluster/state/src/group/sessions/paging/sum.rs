@@ -1,6 +1,8 @@
 //! The totals over the chunks of some queues.
 
-use crate::group::sessions::queue::Chunk;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::group::sessions::queue::{Chunk, Packed};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChunkSum {
@@ -12,6 +14,9 @@ pub struct ChunkSum {
     pub memory_bytes: u64,
     /// The part of the loaded copies that does not count against the disk limit. Otherwise a returning reader would cause a cut.
     pub exempt_bytes: u64,
+    /// The chunks in packs, as a queue's limit counts them. And the same for all that was written into those packs.
+    pub packed_bytes: u64,
+    pub pack_bytes: u64,
 }
 
 impl ChunkSum {
@@ -23,24 +28,37 @@ impl ChunkSum {
             file_bytes: with(self.file_bytes, other.file_bytes),
             memory_bytes: with(self.memory_bytes, other.memory_bytes),
             exempt_bytes: with(self.exempt_bytes, other.exempt_bytes),
+            packed_bytes: with(self.packed_bytes, other.packed_bytes),
+            pack_bytes: with(self.pack_bytes, other.pack_bytes),
         }
     }
 
-    pub(in crate::group::sessions) fn add(&mut self, chunk: &Chunk) {
-        *self = self.zip(Self::of(chunk), u64::saturating_add);
+    /// Notes that a queue holds a chunk.
+    pub(in crate::group::sessions) fn hold(&mut self, chunk: &Chunk) {
+        let is_first = |one: &Packed| one.live.fetch_add(chunk.summary.bytes, Relaxed) == 0;
+        let with_pack = chunk.packed.as_ref().is_some_and(is_first);
+        *self = self.zip(Self::of(chunk, with_pack), u64::saturating_add);
     }
 
-    pub(in crate::group::sessions) fn subtract(&mut self, chunk: &Chunk) {
-        *self = self.zip(Self::of(chunk), u64::saturating_sub);
+    pub(in crate::group::sessions) fn release(&mut self, chunk: &Chunk) {
+        let bytes = chunk.summary.bytes;
+        let is_last = |one: &Packed| one.live.fetch_sub(bytes, Relaxed) == bytes;
+        let with_pack = chunk.packed.as_ref().is_some_and(is_last);
+        *self = self.zip(Self::of(chunk, with_pack), u64::saturating_sub);
     }
 
-    fn of(chunk: &Chunk) -> Self {
+    /// One chunk of each pack stands for that pack.
+    pub(in crate::group::sessions) fn of(chunk: &Chunk, with_pack: bool) -> Self {
+        let packed = chunk.packed.as_ref();
         Self {
-            queues: 0,
             copies: chunk.summary.copies,
-            file_bytes: chunk.file.id().disk_bytes(),
+            file_bytes: chunk.disk_bytes(),
             memory_bytes: chunk.memory_bytes(),
-            exempt_bytes: 0,
+            packed_bytes: packed.map_or(0, |_| chunk.summary.bytes),
+            pack_bytes: packed
+                .filter(|_| with_pack)
+                .map_or(0, |one| one.place.pack_bytes),
+            ..Self::default()
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotte_cluster_chunks::ChunkFile;
-use flotte_proto::{ChunkCopy, ChunkSummary, ExpiryBand};
+use flotte_proto::{ChunkCopy, ChunkPlace, ChunkSummary, ExpiryBand};
 use prost::Message as _;
 use twox_hash::XxHash3_64;
 
@@ -20,16 +21,31 @@ const REWRITE_PART: u64 = 4;
 const REWRITE_DELAY_MS: u64 = 2_000;
 /// The memory of a chunk without its bands and slots: in its queue, in the store, and in two snapshots.
 const MEMORY_BYTES: usize = 512;
+/// The same for a chunk in a pack.
+pub const PACKED_MEMORY_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub struct Chunk {
     pub file: ChunkFile,
     pub summary: ChunkSummary,
+    /// `None` if the chunk is the whole file.
+    pub packed: Option<Packed>,
 }
+
+/// The place of a chunk in a pack.
+#[derive(Debug)]
+pub struct Packed {
+    pub place: ChunkPlace,
+    pub live: LiveBytes,
+}
+
+/// The part of `ChunkPlace::pack_bytes` that the queues of one state still hold. The chunks of a pack share it. Snapshots and
+/// backups may keep a chunk alive for longer, so the `Arc` cannot tell.
+pub type LiveBytes = Arc<AtomicU64>;
 
 impl Chunk {
     /// Returns the content and the summary for these copies. Fails if a payload cannot be read from its file.
-    pub(super) fn encode<'a>(
+    pub(in crate::group::sessions) fn encode<'a>(
         copies: impl Iterator<Item = &'a QueueEntry> + Clone,
         mut refusers: impl Iterator<Item = Vec<u32>>,
     ) -> io::Result<(Bytes, ChunkSummary)> {
@@ -81,9 +97,27 @@ impl Chunk {
         Ok((data.into(), summary))
     }
 
-    /// Decodes the content of the file. A lost file gives copies that cannot be sent. So they are counted as dropped, and the later
-    /// copies keep their sequence numbers.
-    pub fn decode(&self, data: Option<Bytes>) -> io::Result<Vec<ChunkCopy>> {
+    /// Reads the copies for a replica that cannot go on without them. Blocks.
+    pub fn load(&self) -> io::Result<Vec<ChunkCopy>> {
+        self.decode(self.content(ChunkFile::load)?)
+    }
+
+    fn content(
+        &self,
+        read: fn(&ChunkFile) -> io::Result<Option<Bytes>>,
+    ) -> io::Result<Option<Bytes>> {
+        let Some(Packed { place, .. }) = &self.packed else {
+            return read(&self.file);
+        };
+        if let Some(data) = self.file.read_part(place.offset, place.bytes, place.hash) {
+            return Ok(Some(data));
+        }
+        let start = place.offset as usize;
+        Ok(read(&self.file)?.map(|all| all.slice(start..start + place.bytes as usize)))
+    }
+
+    /// A lost file gives copies that cannot be sent. So they are counted as dropped, and the later copies keep their sequence numbers.
+    fn decode(&self, data: Option<Bytes>) -> io::Result<Vec<ChunkCopy>> {
         let count = self.summary.copies as usize;
         let Some(mut data) = data else {
             let lost = ChunkCopy {
@@ -107,7 +141,7 @@ impl Chunk {
     ) -> io::Result<impl Iterator<Item = QueueEntry> + use<>> {
         let mut files = PayloadFiles::default();
         Ok(self
-            .decode(self.file.read()?)?
+            .decode(self.content(ChunkFile::read)?)?
             .into_iter()
             .map(move |copy| entry_of(copy, &mut files)))
     }
@@ -155,8 +189,24 @@ impl Chunk {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        (MEMORY_BYTES + size_of_val(&self.summary.bands[..]) + size_of_val(&self.summary.slots[..]))
-            as u64
+        let fixed = self
+            .packed
+            .as_ref()
+            .map_or(MEMORY_BYTES, |_| PACKED_MEMORY_BYTES);
+        (fixed + size_of_val(&self.summary.bands[..]) + size_of_val(&self.summary.slots[..])) as u64
+    }
+
+    pub fn disk_bytes(&self) -> u64 {
+        let of_file = self.file.id().disk_bytes();
+        self.packed
+            .as_ref()
+            .map_or(of_file, |one| one.place.bytes.into())
+    }
+
+    /// What the queues still hold of its pack, if a third of that pack is gone.
+    pub fn in_sparse_pack(&self) -> Option<u64> {
+        let Packed { place, live } = self.packed.as_ref()?;
+        Some(live.load(Ordering::Relaxed)).filter(|live| live * 3 < place.pack_bytes * 2)
     }
 }
 

@@ -59,6 +59,7 @@ impl Segment {
             id: ChunkId::encode(&[self.chunk.file.id()]),
             summary: Some(self.chunk.summary.clone()),
             begun_bands: self.begun_bands as u32,
+            place: self.chunk.packed.as_ref().map(|one| one.place),
             ..ChunkRecord::default()
         }
     }
@@ -76,6 +77,12 @@ impl Queue {
     /// Like [`Queue::has_chunks`], but parked chunks count too.
     pub fn is_paged(&self) -> bool {
         self.has_chunks() || self.parked.is_some()
+    }
+
+    /// Tells whether an eviction has made the first chunk. Only a reader brings such a chunk back.
+    pub fn begins_packed(&self) -> bool {
+        self.segment(0)
+            .is_some_and(|first| first.chunk.packed.is_some())
     }
 
     pub fn segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
@@ -227,7 +234,7 @@ impl Queue {
         begun_bands: usize,
         counts: &mut Counts,
     ) {
-        counts.stored.chunks.add(&chunk);
+        counts.stored.chunks.hold(&chunk);
         counts.stored.chunks.queues += u64::from(self.cold.is_none());
         self.undone += chunk.summary.copies as u32;
         self.bytes += chunk.summary.bytes;
@@ -253,7 +260,7 @@ impl Queue {
         (cold.in_chunks, cold.uncounted) =
             (cold.in_chunks - size, cold.uncounted - segment.uncounted());
         (self.undone, self.bytes) = (self.undone - size.copies as u32, self.bytes - size.bytes);
-        counts.stored.chunks.subtract(&segment.chunk);
+        counts.stored.chunks.release(&segment.chunk);
         if cold.segments.is_empty() {
             self.cold = None;
             counts.stored.chunks.queues -= 1;

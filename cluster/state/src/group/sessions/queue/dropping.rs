@@ -176,7 +176,12 @@ impl Queue {
         };
         loop {
             self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
-            if cut.copies_left == 0 || !self.drop_chunk_beyond(limit, counts) {
+            if cut.copies_left == 0 {
+                return;
+            } else if self.begins_packed() && self.counted().exceeds(limit) {
+                // Reading a part of it back would cost a write for each of very many queues.
+                self.drop_first_chunk(counts);
+            } else if !self.drop_chunk_beyond(limit, counts) {
                 return;
             }
         }
@@ -229,11 +234,15 @@ impl Queue {
         let is_beyond =
             self.counted().exceeds(limit) && rest.is_some_and(|rest| rest.reaches(limit));
         if is_beyond {
-            let copies = self.remove_chunk(0, counts);
-            counts.drop(Dropped::QueueFull, copies);
-            self.overflowed = self.overflowed.saturating_add(copies);
+            self.drop_first_chunk(counts);
         }
         is_beyond
+    }
+
+    fn drop_first_chunk(&mut self, counts: &mut Counts) {
+        let copies = self.remove_chunk(0, counts);
+        counts.drop(Dropped::QueueFull, copies);
+        self.overflowed = self.overflowed.saturating_add(copies);
     }
 
     /// Tells whether an expiry scan is due even though the queue is not full.

@@ -7,6 +7,7 @@
 mod chunk;
 mod cold;
 mod dropping;
+mod eviction;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod jobs;
@@ -14,9 +15,10 @@ mod paging;
 mod parked;
 mod size;
 
-pub(super) use chunk::Chunk;
+pub(super) use chunk::{Chunk, LiveBytes, Packed};
 use cold::Cold;
 pub(super) use cold::Segment;
+pub(super) use eviction::{Stretch, is_broadcast};
 use flotte_proto::{Fate, Measure, QueueLimits};
 pub(super) use paging::{Demand, HOLDERS_MAX, Step, fits_chunk};
 use parked::Parked;
@@ -269,7 +271,7 @@ impl Queue {
         counts.drop(Dropped::SessionEnd, (self.len() - kept).into());
         counts.stored.chunks.queues -= u64::from(self.has_chunks());
         for chunk in self.chunks() {
-            counts.stored.chunks.subtract(chunk);
+            counts.stored.chunks.release(chunk);
         }
         for message in self.resident().filter_map(|copy| copy.message.as_ref()) {
             counts.stored.release(message);

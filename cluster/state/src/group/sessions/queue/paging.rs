@@ -12,11 +12,11 @@ use flotte_proto::{ChunkCopy, SpillRule};
 use super::chunk::entry_of;
 use super::{Chunk, Queue, QueueEntry, Size, bytes_of};
 use crate::group::sessions::counts::Counts;
-use crate::group::sessions::{BacklogSum, PayloadFiles};
+use crate::group::sessions::{BacklogSum, PayloadFiles, Stored};
 
 /// A larger message stays in its payload file, because a chunk is read and written in one piece.
 const MESSAGE_BYTES_MAX: u64 = 4 << 20;
-/// Chunks share no messages. So those that more queues hold, on average, stay in memory.
+/// Chunks share no messages. So those that more queues hold, on average, wait for an eviction.
 pub const HOLDERS_MAX: u64 = 16;
 
 /// What the reader of a queue needs in the head.
@@ -27,6 +27,7 @@ pub struct Demand {
     pub size: Size,
     /// See [`Queue::protected_end`].
     pub protected_end: u64,
+    pub has_reader: bool,
     pub may_load: bool,
     /// Expired copies may leave the chunks. That renumbers the later copies.
     pub may_expire: bool,
@@ -76,7 +77,8 @@ impl Queue {
                 .then(|| self.judge_tail(needed, rule))?;
         };
         let is_expired = |number: usize| cold.segments[number].chunk.expired_ms() <= now_ms;
-        if demand.may_load && self.needed(demand).is_none() {
+        let may_load = demand.may_load && (demand.has_reader || !self.begins_packed());
+        if may_load && self.needed(demand).is_none() {
             return Some(if demand.may_expire && is_expired(0) {
                 Step::Expire(0)
             } else {
@@ -86,7 +88,7 @@ impl Queue {
         self.judge_tail(0, rule).or_else(|| {
             (demand.may_expire && cold.due_from_ms <= now_ms).then_some(())?;
             // A rewrite of the first chunk also fills the head.
-            let skipped = usize::from(!demand.may_load && !is_expired(0));
+            let skipped = usize::from(!may_load && !is_expired(0));
             match skipped
                 + cold
                     .segments
@@ -138,17 +140,18 @@ impl Queue {
         self.pack(self.tail_number(), places, counts, create)
     }
 
-    /// Runs [`Step::Load`]. Readers skip expired copies, so these go only if they would begin to count against the limits again.
+    /// Brings a chunk into memory. Readers skip expired copies, so these go only if they would begin to count against the limits again.
     pub fn load(
         &mut self,
+        number: usize,
         copies: Vec<ChunkCopy>,
         now_ms: Option<u64>,
         files: &mut PayloadFiles,
         counts: &mut Counts,
     ) {
-        let has_uncounted = self.segment(0).is_some_and(|first| first.begun_bands > 0);
+        let has_uncounted = self.segment(number).is_some_and(|one| one.begun_bands > 0);
         self.unpack(
-            0,
+            number,
             copies,
             now_ms.filter(|_| has_uncounted).unwrap_or(0),
             files,
@@ -223,6 +226,7 @@ impl Queue {
             Chunk {
                 file: create(data),
                 summary,
+                packed: None,
             },
             counts,
         );
@@ -230,7 +234,7 @@ impl Queue {
     }
 
     /// The number of copies that must stay in the head. `None` if the head is shorter than the demand.
-    fn needed(&self, demand: Demand) -> Option<usize> {
+    pub(super) fn needed(&self, demand: Demand) -> Option<usize> {
         let from = self.place_of(demand.from);
         let mut end = from + demand.size.copies as usize;
         if self.bytes - self.cold_size().bytes >= demand.size.bytes {
@@ -313,18 +317,41 @@ pub fn fits_chunk(copy: &QueueEntry) -> bool {
     !copy.is_assigned && (1..=MESSAGE_BYTES_MAX).contains(&bytes_of(copy))
 }
 
-/// A chunk must not bring a limit nearer. So it counts no more against the disk limit than these copies do now, or takes at most
-/// half as much of that limit as it frees of the memory limit.
-fn is_worth_a_chunk<'a>(copies: impl Iterator<Item = &'a QueueEntry>, rule: SpillRule) -> bool {
-    let (mut count, mut in_chunk, mut on_disk, mut in_memory) = (0, 0, 0, 0);
-    for message in copies.flat_map(|copy| &copy.message) {
-        count += 1;
-        in_chunk += message.disk_bytes();
-        on_disk += message.disk_bytes().div_ceil(message.holders());
-        in_memory += message.resident_bytes() / message.holders() + BacklogSum::COPY_MEMORY_BYTES;
+/// What some copies take in memory, and what they would take in a chunk.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Cost {
+    pub copies: u64,
+    pub in_chunk: u64,
+    /// Their share of the messages, which other queues may hold too.
+    pub on_disk: u64,
+    pub in_memory: u64,
+}
+
+impl Cost {
+    pub fn add(&mut self, message: &Stored) {
+        self.copies += 1;
+        self.in_chunk += message.disk_bytes();
+        self.on_disk += message.disk_bytes().div_ceil(message.holders());
+        self.in_memory +=
+            message.resident_bytes() / message.holders() + BacklogSum::COPY_MEMORY_BYTES;
     }
-    let counted = BacklogSum::counted(in_chunk);
-    counted <= on_disk + count * BacklogSum::COPY_DISK_BYTES
-        || in_chunk <= on_disk * HOLDERS_MAX
-            && counted <= in_memory.saturating_mul(rule.disk_percent.into()) / 200
+
+    /// Tells whether a chunk counts no more against the disk limit than the copies do now.
+    pub fn is_free(self) -> bool {
+        BacklogSum::counted(self.in_chunk)
+            <= self.on_disk + self.copies * BacklogSum::COPY_DISK_BYTES
+    }
+}
+
+/// A chunk must not bring a limit nearer. So it is free, or takes at most half as much of the disk limit as it frees of the
+/// memory limit.
+fn is_worth_a_chunk<'a>(copies: impl Iterator<Item = &'a QueueEntry>, rule: SpillRule) -> bool {
+    let mut cost = Cost::default();
+    copies
+        .flat_map(|copy| &copy.message)
+        .for_each(|message| cost.add(message));
+    cost.is_free()
+        || cost.in_chunk <= cost.on_disk * HOLDERS_MAX
+            && BacklogSum::counted(cost.in_chunk)
+                <= cost.in_memory.saturating_mul(rule.disk_percent.into()) / 200
 }

@@ -175,6 +175,7 @@ impl Queue {
             chunk: Arc::new(Chunk {
                 file: create(data),
                 summary,
+                packed: None,
             }),
             mark: last + 1,
             readers: Arc::new(parking.readers),
@@ -186,7 +187,7 @@ impl Queue {
 
     pub(super) fn insert_parked(&mut self, place: usize, one: ParkedChunk, counts: &mut Counts) {
         let parked = self.parked.get_or_insert_default();
-        counts.stored.chunks.add(&one.chunk);
+        counts.stored.chunks.hold(&one.chunk);
         parked.size = parked.size + one.chunk.size();
         *parked.due.entry(one.chunk.due_ms()).or_default() += 1;
         parked.chunks.insert(place, one);
@@ -244,7 +245,7 @@ impl Queue {
             .remove(place)
             .expect("the queue has that chunk")
             .chunk;
-        counts.stored.chunks.subtract(&chunk);
+        counts.stored.chunks.release(&chunk);
         parked.size = parked.size - chunk.size();
         if let Some(count @ 2..) = parked.due.remove(&chunk.due_ms()) {
             parked.due.insert(chunk.due_ms(), count - 1);

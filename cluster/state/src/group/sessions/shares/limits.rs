@@ -44,7 +44,10 @@ impl Shares {
                 || share.first_held(self.spill_rule).is_some()
                 || share.has_parked();
             let candidate = Candidate {
+                name: share.text.as_bytes(),
+                lane_of: (share.lanes() > 1).then_some(share.text.as_bytes()),
                 queue: &share.queue,
+                is_evictable: false,
                 yields: has_waiting && share.limits.overflow() == Overflow::DropOld,
                 is_connected: share.is_read(),
             };

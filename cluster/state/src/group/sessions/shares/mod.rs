@@ -43,7 +43,7 @@ use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
     EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication,
-    SettledSession, ShareLane, ShareStrategy, SpillRule, Wants,
+    SettledSession, ShareLane, ShareStrategy, SpillRule, StopRecord, Wants,
 };
 pub use member::WIDE_WINDOW_MIN;
 use member::{Member, Terms, watcher_key};
@@ -117,6 +117,8 @@ pub struct Apply<'a> {
     /// The feature level of the log entry.
     pub level: FeatureLevel,
     pub ceiling: Ceiling,
+    /// They may lower the ceiling of a lane.
+    pub stops: &'a [StopRecord],
     /// Collects who must be notified.
     pub updates: Updates,
 }
@@ -142,7 +144,9 @@ impl Shares {
             counts: apply.counts,
             now_ms: apply.now_ms,
             level: apply.level,
-            ceiling: apply.ceiling,
+            ceiling: apply
+                .ceiling
+                .for_lane(text.as_bytes(), apply.stops, apply.now_ms),
             updates: &mut apply.updates.members,
         };
         let result = change(share, &mut context);

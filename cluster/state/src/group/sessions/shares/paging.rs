@@ -35,6 +35,30 @@ impl Shares {
         }
         Some(result)
     }
+
+    /// Each queue with its name, and with what its members need.
+    pub(in crate::group::sessions) fn demands(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&Arc<str>, &Queue, Demand)> {
+        let all = self.all.values();
+        all.map(move |share| {
+            (
+                &share.text,
+                &share.queue,
+                share.demand(self.spill_rule, now_ms),
+            )
+        })
+    }
+
+    pub(in crate::group::sessions) fn demand_of(
+        &self,
+        text: &str,
+        now_ms: u64,
+    ) -> Option<(&Queue, Demand)> {
+        let share = self.all.get(text)?;
+        Some((&share.queue, share.demand(self.spill_rule, now_ms)))
+    }
 }
 
 impl Share {
@@ -63,6 +87,7 @@ impl Share {
             from,
             size,
             protected_end: from,
+            has_reader: self.is_read(),
             may_load: self.may_load(rule, now_ms),
             may_expire: true,
         }

@@ -85,6 +85,7 @@ impl Rig {
             stop_bytes: stop.map(|messages| messages * BYTES),
             measure: Measure::Resident.into(),
             connected_bytes: 0,
+            ..GiveWay::default()
         };
         self.run(from, Command::GiveWay(asked));
     }
@@ -101,6 +102,7 @@ fn a_connected_client_is_neither_cut_nor_stopped_within_its_allowance() {
         stop_bytes: Some(3 * BYTES),
         measure: Measure::Whole.into(),
         connected_bytes: 25 * BYTES,
+        ..GiveWay::default()
     };
     rig.run(A, Command::GiveWay(asked));
     let depths = |rig: &Rig| ["absent", "connected"].map(|client| rig.depth(client).unwrap());

@@ -8,13 +8,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-const RULE: SpillRule = SpillRule {
+pub(super) const RULE: SpillRule = SpillRule {
     chunk_copies: 8,
     begin_copies: 8,
     disk_percent: 0,
     passed_max: 6,
     free_mib: 0,
     head_kib: 0,
+    packs: None,
 };
 pub(super) const SHARE: &str = "$share/jobs/a/#";
 pub(super) const ALL: PageSize = PageSize::new(usize::MAX, u64::MAX);
@@ -69,7 +70,7 @@ pub(super) fn delivered(sequence: u64) -> SettledRun {
 }
 
 impl Rig {
-    fn come(&mut self, client: &'static str, limits: QueueLimits) {
+    pub(super) fn come(&mut self, client: &'static str, limits: QueueLimits) {
         let epoch = self
             .open(
                 A,
@@ -83,7 +84,7 @@ impl Rig {
         self.run(A, subscribe(client, epoch));
     }
 
-    fn go(&mut self, client: &'static str) {
+    pub(super) fn go(&mut self, client: &'static str) {
         let epoch = self.state.client(client.as_bytes()).unwrap().epoch;
         self.run(
             A,
@@ -96,7 +97,7 @@ impl Rig {
         );
     }
 
-    fn away(mut self, clients: &[&'static str], limits: QueueLimits) -> Self {
+    pub(super) fn away(mut self, clients: &[&'static str], limits: QueueLimits) -> Self {
         for client in clients {
             self.come(client, limits);
             self.go(client);
@@ -170,12 +171,12 @@ impl Rig {
                 trim_bytes: Some(bytes),
                 stop_bytes: Some(bytes),
                 measure: measure.into(),
-                connected_bytes: 0,
+                ..GiveWay::default()
             }),
         );
     }
 
-    fn member(&mut self, client: &'static str, epoch: u64) {
+    pub(super) fn member(&mut self, client: &'static str, epoch: u64) {
         let join = JoinShare {
             share: SHARE.into(),
             client: client.into(),
@@ -191,7 +192,7 @@ impl Rig {
         self.run(A, Command::JoinShare(join));
     }
 
-    fn with_jobs(mut self, count: u32) -> Self {
+    pub(super) fn with_jobs(mut self, count: u32) -> Self {
         self.member("fast", 1);
         self.run(
             A,
@@ -212,7 +213,7 @@ impl Rig {
     }
 
     /// Lets a member work until it gets nothing more.
-    fn work(&mut self, client: &'static str) -> Vec<u32> {
+    pub(super) fn work(&mut self, client: &'static str) -> Vec<u32> {
         let mut done = Vec::new();
         while let Some(job) = self
             .state

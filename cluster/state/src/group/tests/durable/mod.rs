@@ -7,6 +7,7 @@ mod devices;
 mod ended_shares;
 mod lanes;
 mod late;
+mod packs;
 mod parking;
 mod readers;
 mod refusals;

@@ -69,6 +69,7 @@ impl Bench {
             now_ms: self.now_ms,
             level: self.level.unwrap_or(FeatureLevel::KNOWN),
             ceiling: Ceiling::default(),
+            stops: &[],
             updates: Updates::default(),
         };
         let result = change(&mut self.shares, &mut apply);
