@@ -18,7 +18,9 @@ mod routings;
 mod runtime;
 
 pub use flotte_cluster_backup as backup;
-pub use flotte_cluster_base::{clock, descriptors, eviction, glob, id, level, log_limit, tick};
+pub use flotte_cluster_base::{
+    allocator, clock, descriptors, eviction, glob, id, level, log_limit, tick,
+};
 pub use flotte_cluster_sinks as sinks;
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};

@@ -4,7 +4,6 @@
 
 pub mod activity;
 pub mod admission;
-pub mod allocator;
 pub mod bans;
 pub mod connection;
 pub mod drain;

@@ -48,7 +48,7 @@ const CLOSE_GRACE: Duration = Duration::from_secs(5);
 
 /// Runs a node until it stops. Returns the exit code of the process.
 pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
-    flotte_core::allocator::configure();
+    flotte_cluster::allocator::set_tight(false);
     raise_file_limit();
     let recorder = match metrics::install() {
         Ok(recorder) => recorder,
@@ -60,6 +60,7 @@ pub fn run(loaded: Loaded, sources: Sources, log: log::Handle) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(runtime::threads_for(cores()))
         .thread_name("cluster")
+        .thread_keep_alive(flotte_cluster::allocator::IDLE_THREAD_MAX)
         .enable_all()
         .build();
     let runtime = match runtime {
@@ -225,7 +226,7 @@ fn start_sinks(shared: &Shared) -> Arc<flotte_sink::Outages> {
 
 /// Spawns the node's background tasks.
 fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
-    tokio::spawn(flotte_core::allocator::release_periodically());
+    tokio::spawn(flotte_cluster::allocator::release_periodically());
     tokio::spawn(watch_memory(Arc::clone(shared)));
     tokio::spawn(Arc::clone(&shared.router).follow_shares());
     let state = Arc::clone(shared);

@@ -1,5 +1,6 @@
 //! The types and small tools that all parts of a node share. Nothing here knows the messages between nodes.
 
+pub mod allocator;
 pub mod chunk_id;
 pub mod clock;
 pub mod descriptors;

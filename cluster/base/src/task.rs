@@ -65,7 +65,11 @@ pub async fn in_background<T: Send + 'static>(
 /// cores they all share one thread, and that includes the leases.
 pub fn long_step<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => {
+            let result = block_in_place(work);
+            crate::allocator::release_after_work();
+            result
+        }
         _ => work(),
     }
 }

@@ -383,7 +383,12 @@ pub fn library_snapshot(stored: Stored) -> LibrarySnapshot {
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work)
+    let run = || {
+        let result = work();
+        flotte_cluster_base::allocator::release_after_work();
+        result
+    };
+    tokio::task::spawn_blocking(run)
         .await
         .unwrap_or_else(|error| Err(io::Error::other(error)))
 }

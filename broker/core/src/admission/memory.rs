@@ -98,7 +98,7 @@ pub async fn watch_memory(shared: Arc<Shared>) {
             && !admission.is_short_of_memory()
         {
             // Refuse nobody for memory that only the allocator keeps.
-            crate::allocator::release();
+            flotte_cluster::allocator::release();
             memory = admission.memory();
         }
         caps.enforce(&shared, memory).await;
@@ -118,6 +118,7 @@ pub async fn watch_memory(shared: Arc<Shared>) {
         let is_near = used
             .zip(high_water)
             .is_some_and(|(used, high_water)| used > high_water / 2);
+        flotte_cluster::allocator::set_tight(is_near);
         let pause = if is_near {
             CHECK_NEAR_EVERY
         } else {
@@ -133,7 +134,7 @@ fn review(shared: &Shared, config: &limits::Config) {
     let is_tight = |memory: Memory| memory.used > memory.high_water / 4 * 3;
     if admission.memory().is_some_and(is_tight) {
         // Memory that the allocator keeps would look like a shortage.
-        crate::allocator::release();
+        flotte_cluster::allocator::release();
     }
     *admission.surroundings.lock() = Surroundings::measure(config);
     admission.send_buffers.review(high_water);

@@ -69,7 +69,7 @@ pub async fn spread_rules(node: Arc<Node>, incarnation: Arc<Incarnation>) {
 pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let mut look = tick::interval(LOOK_EVERY);
     let mut asked: BTreeMap<GroupId, Asked> = BTreeMap::new();
-    let mut accepted = (0, Instant::now());
+    let (mut accepted, mut measure) = ((0, Instant::now()), Measure::Whole);
     node.backlogs.unsettle();
     loop {
         look.tick().await;
@@ -83,7 +83,8 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
         let has_stop = asked.values().any(|last| last.what.stop_bytes.is_some());
         let mut wanted =
             if limits.is_exceeded(held) || has_stop && has_traffic(&node, &mut accepted) {
-                cuts(&node, limits, limits.measure(held), level)
+                measure = limits.measure(held, measure);
+                cuts(&node, limits, measure, level)
             } else {
                 BTreeMap::new()
             };

@@ -152,12 +152,20 @@ impl GroupMachine {
         mut state: RwLockWriteGuard<'a, GroupState>,
         effects: &mut Effects,
     ) -> io::Result<RwLockWriteGuard<'a, GroupState>> {
-        if let Some(mut round) = state.begin_round(self.group) {
-            while state.advance_round(&mut round, effects)? {
-                drop(state);
-                long_step(|| round.run_io())?;
-                state = self.write();
-            }
+        if let Some(mut round) = state.begin_round(self.group)
+            && state.advance_round(&mut round, effects)?
+        {
+            drop(state);
+            // One step for all reads and writes, because each step moves the other tasks to a new thread.
+            return long_step(|| {
+                loop {
+                    round.run_io()?;
+                    let mut state = self.write();
+                    if !state.advance_round(&mut round, effects)? {
+                        return Ok(state);
+                    }
+                }
+            });
         }
         Ok(state)
     }

@@ -51,9 +51,17 @@ impl Limits {
         (limit as f64 * CONNECTED) as u64 / queues.max(1)
     }
 
-    /// How to compare queues: a shortage of memory must not cut a queue whose payloads are in files.
-    pub fn measure(self, held: BacklogSum) -> Measure {
-        if self.load(held, Measure::Resident) >= self.load(held, Measure::Whole) {
+    /// How to compare queues: a shortage of memory must not cut a queue whose payloads are in files. If both limits are exceeded,
+    /// they take turns, because a cut may free nothing of one of them.
+    pub fn measure(self, held: BacklogSum, previous: Measure) -> Measure {
+        let [memory, disk] =
+            [Measure::Resident, Measure::Whole].map(|measure| self.load(held, measure));
+        let is_for_memory = if memory.min(disk) > 1.0 {
+            previous == Measure::Whole
+        } else {
+            memory >= disk
+        };
+        if is_for_memory {
             Measure::Resident
         } else {
             Measure::Whole
@@ -129,7 +137,7 @@ mod tests {
             keeping,
             queues: 6,
         };
-        let asked = LIMITS.give_way(held, largest, LIMITS.measure(held));
+        let asked = LIMITS.give_way(held, largest, LIMITS.measure(held, Measure::Whole));
         (asked.trim_bytes, asked.stop_bytes)
     }
 
@@ -155,11 +163,22 @@ mod tests {
             yielding: 1_000_000,
             ..Largest::default()
         };
-        let asked = LIMITS.give_way(held, largest, LIMITS.measure(held));
+        let asked = LIMITS.give_way(held, largest, LIMITS.measure(held, Measure::Whole));
         assert_eq!(
             (asked.trim_bytes, asked.measure()),
             (Some(245_000), Measure::Whole)
         );
+    }
+
+    #[test]
+    fn memory_that_no_cut_frees_does_not_prevent_cuts_for_the_disk() {
+        let held = BacklogSum {
+            memory_bytes: 480_000,
+            disk_bytes: 1_000_001,
+            ..BacklogSum::default()
+        };
+        assert_eq!(LIMITS.measure(held, Measure::Resident), Measure::Whole);
+        assert_eq!(LIMITS.measure(held, Measure::Whole), Measure::Resident);
     }
 
     #[test]

@@ -97,7 +97,7 @@ async fn run(
     mut accepted: mpsc::Receiver<Accepted>,
     shutdown: CancellationToken,
 ) {
-    tokio::task::spawn_local(crate::allocator::release_periodically());
+    tokio::task::spawn_local(flotte_cluster::allocator::release_periodically());
     loop {
         let next = tokio::select! {
             next = accepted.recv() => next,

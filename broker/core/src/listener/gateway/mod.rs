@@ -79,7 +79,7 @@ pub(super) fn start(
         .enable_all()
         .build()?;
     let serve = move || {
-        runtime.spawn(crate::allocator::release_periodically());
+        runtime.spawn(flotte_cluster::allocator::release_periodically());
         let gateway = Gateway::new(udp, listener, shared);
         let served = shutdown.run_until_cancelled(gateway.run(&workers));
         if let Some(Err(error)) = runtime.block_on(served) {

@@ -99,6 +99,10 @@ impl Sessions {
             } else if let Some((name, stretch)) = packing.planned.pop() {
                 if let Some((queue, _)) = self.queue_of(&name, round.now_ms) {
                     let (data, summary) = queue.encode(&stretch)?;
+                    // A buffer that grows would leave blocks of many sizes in the allocator.
+                    if packing.pack.data.is_empty() {
+                        packing.pack.data.reserve(self.full_pack_bytes() as usize);
+                    }
                     packing.pack.add(name, stretch, summary, &data);
                 }
             } else if !self.plan(packing, packs, round.now_ms) {

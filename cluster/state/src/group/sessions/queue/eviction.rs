@@ -14,10 +14,12 @@ use crate::group::sessions::ceiling::Cut;
 use crate::group::sessions::{BacklogSum, Counts};
 
 /// A cut drops a packed chunk whole. So one holds at most this part of its queue, or [`COPIES_MIN`].
-const QUEUE_PART: u64 = 4;
-const COPIES_MIN: u64 = 32;
-/// A chunk is small below this part of a full one.
+const QUEUE_PART: u64 = 3;
+const COPIES_MIN: u64 = 64;
+/// A chunk is small below half of that, and below this part of a full one. Each join writes small chunks again.
 const SMALL_PART: u64 = 8;
+/// The most chunks that one join reads.
+const JOINED_MAX: usize = 16;
 
 /// Places in one run of a queue, which become one chunk.
 #[derive(Debug, Clone)]
@@ -56,13 +58,7 @@ impl Queue {
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.
     pub fn stretches(&self, demand: Demand, rule: SpillRule, packs: PackRule) -> Vec<Stretch> {
-        let full = Size::limit(rule.chunk_copies.into());
-        let limit = Size {
-            copies: (u64::from(self.undone) / QUEUE_PART)
-                .max(COPIES_MIN)
-                .min(full.copies),
-            ..full
-        };
+        let limit = self.packed_limit(rule);
         let staying = self.staying(self.needed(demand).unwrap_or(usize::MAX), demand, rule);
         let mut found = Vec::new();
         for run in 0..=self.tail_number() {
@@ -89,6 +85,17 @@ impl Queue {
             }
         }
         found
+    }
+
+    /// The size of the largest chunk that an eviction makes.
+    fn packed_limit(&self, rule: SpillRule) -> Size {
+        let full = Size::limit(rule.chunk_copies.into());
+        Size {
+            copies: (u64::from(self.undone) / QUEUE_PART)
+                .max(COPIES_MIN)
+                .min(full.copies),
+            ..full
+        }
     }
 
     /// The number of copies that stay in the head, if a reader needs `needed` of them. It keeps a chunk more, or its next
@@ -119,14 +126,19 @@ impl Queue {
 
     /// The small chunks at the end, if there are so many that they are worth joining.
     pub fn to_join(&self, rule: SpillRule, packs: PackRule) -> Vec<Arc<Chunk>> {
-        let small = Size::limit(u64::from(rule.chunk_copies).div_ceil(SMALL_PART));
+        if packs.join_from == 0 {
+            return Vec::new();
+        }
+        let mut small = Size::limit(u64::from(rule.chunk_copies).div_ceil(SMALL_PART));
+        small.copies = small.copies.min(self.packed_limit(rule).copies / 2);
         let chunks = self.segments().rev().map(|segment| &segment.chunk);
         let chunks = chunks.take_while(|chunk| !chunk.size().reaches(small));
-        let found = Vec::from_iter(chunks.take(SMALL_PART as usize).cloned());
-        // The joined chunk must not be too large a part of its queue.
-        let is_due = (1..=found.len()).contains(&(packs.join_from as usize))
-            && u64::from(self.undone) >= 2 * QUEUE_PART * COPIES_MIN.min(small.copies);
-        if is_due { found } else { Vec::new() }
+        let found = Vec::from_iter(chunks.take(JOINED_MAX).cloned());
+        if found.len() < packs.join_from as usize {
+            Vec::new()
+        } else {
+            found
+        }
     }
 
     pub fn number_of(&self, chunk: &Arc<Chunk>) -> Option<usize> {

@@ -88,7 +88,7 @@ impl Queue {
         self.judge_tail(0, rule).or_else(|| {
             (demand.may_expire && cold.due_from_ms <= now_ms).then_some(())?;
             // A rewrite of the first chunk also fills the head.
-            let skipped = usize::from(!may_load && !is_expired(0));
+            let skipped = usize::from(!demand.may_load && !is_expired(0));
             match skipped
                 + cold
                     .segments
