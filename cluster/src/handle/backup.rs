@@ -49,9 +49,9 @@ impl Cluster {
     /// Returns what counts the space that the sessions and queues of a backup would take in this cluster.
     pub fn restore_needs(&self) -> RestoreNeeds {
         let spills = self.node.backlogs.spill_rule().chunk_copies > 0;
-        let meta = self.node.meta.read();
-        RestoreNeeds::new(meta.settings().session_groups.max(1), meta.feature_level())
-            .spilling(spills && meta.feature_level() >= FeatureLevel::CHUNKS)
+        let level = self.node.backlogs.paging_level(self.feature_level());
+        let groups = self.node.meta.read().settings().session_groups.max(1);
+        RestoreNeeds::new(groups, level).spilling(spills && level >= FeatureLevel::CHUNKS)
     }
 
     /// Describes the members that a restore needs, and whose memory or disk is too small for its sessions and queues.

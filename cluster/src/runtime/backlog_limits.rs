@@ -41,6 +41,7 @@ struct Current {
     rules: QueueRules,
     budget: Budget,
     spill_copies: u32,
+    evicts: bool,
     /// It follows each measurement.
     spill_rule: SpillRule,
     inflow: Inflow,
@@ -70,6 +71,7 @@ impl Backlogs {
                 rules: QueueRules::new(&config.rules),
                 budget: Budget::new(config.limits),
                 spill_copies: config.spill_copies,
+                evicts: config.evicts,
                 spill_rule: spill_rule(
                     config.spill_copies,
                     Limits::ZERO,
@@ -134,6 +136,15 @@ impl Backlogs {
         self.current.read().spill_rule
     }
 
+    /// The feature level whose paging this node uses in a cluster of this `level`.
+    pub fn paging_level(&self, level: FeatureLevel) -> FeatureLevel {
+        if self.current.read().evicts {
+            level
+        } else {
+            level.min(FeatureLevel::CHUNKS)
+        }
+    }
+
     /// The last measurement, as a group sees it.
     pub fn memory_of(&self, group: GroupId) -> GroupMemory {
         let current = self.current.read();
@@ -173,11 +184,15 @@ impl Node {
 
     /// The rule for the next entry of a group that this node leads.
     pub fn spill_rule_of(&self, group: GroupId) -> SpillRule {
-        let pinned_bytes = self
-            .machine_of(group)
-            .map_or(0, |one| one.backlog().pinned_bytes);
+        let evicts = self.backlogs.current.read().evicts;
+        let packs = evicts.then(|| {
+            let pinned_bytes = self
+                .machine_of(group)
+                .map_or(0, |one| one.backlog().pinned_bytes);
+            self.backlogs.memory_of(group).pack_rule(pinned_bytes)
+        });
         SpillRule {
-            packs: Some(self.backlogs.memory_of(group).pack_rule(pinned_bytes)),
+            packs,
             ..self.backlogs.spill_rule()
         }
     }
@@ -186,6 +201,7 @@ impl Node {
     /// memory that evictions can free.
     pub fn measure_backlogs(&self, caught_up: &BTreeSet<GroupId>) -> BacklogSum {
         let level = self.meta.read().feature_level();
+        let level = self.backlogs.paging_level(level);
         let (mut replicas, mut replicated_bytes) = (BTreeMap::new(), 0);
         let groups = self.groups.read().clone();
         for (&id, replica) in &groups {
@@ -262,7 +278,7 @@ impl Node {
             memory_bytes: memory
                 .map_or(u64::MAX, |memory| memory.high_water.min(memory.obtainable)),
             disk_bytes: if_measured(fitting),
-            space_bytes: if_measured(usage.capacity(payload_files) + usage.aside),
+            space_bytes: if_measured(usage.total.min(usage.capacity(payload_files) + usage.aside)),
         }
     }
 

@@ -85,7 +85,6 @@ async fn wait_for_check(node: &Node, busy_until: Instant) {
 }
 
 async fn check_disk(node: &Node, disk: &mut DiskState, aside: &mut AsideFiles) {
-    let aside = aside.measure(node.store.dir());
     let groups = node.all_groups();
     let snapshots = groups.iter().map(Group::snapshot_bytes);
     let next_snapshots = groups.iter().map(Group::needed_snapshot_bytes);
@@ -99,6 +98,7 @@ async fn check_disk(node: &Node, disk: &mut DiskState, aside: &mut AsideFiles) {
         Ok(space) => space,
         Err(error) => return debug!(%error, "cannot read the free disk space"),
     };
+    let aside = aside.measure(node.store.dir(), free).await;
     let usage = Usage {
         free,
         staged: files.saturating_sub(snapshots.clone().sum()) + former,

@@ -1,7 +1,8 @@
-//! Short memory sends any number of queues to the disk. A short disk cuts the largest queue, counted with all its lanes.
+//! Many queues in a shortage: small ones lose nothing, lanes count together, and evictions send any queue to the disk.
 
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::time::Duration;
 
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
@@ -16,6 +17,13 @@ use crate::common::{publish_numbers, reconnect, take, wait_replicas_agree};
 use crate::sinks::Hook;
 
 const MEMORY: &str = "FLOTTE_SESSION__BACKLOG_MEMORY";
+
+/// Turns evictions on, which are unfinished.
+fn evicting(launch: Launch, memory: &str) -> Launch {
+    launch
+        .env("UNFINISHED_FLOTTE_EVICTIONS", 1)
+        .env(MEMORY, memory)
+}
 
 /// A topic stays in memory, so a long one fills the memory with few messages.
 fn topic_of(id: &str) -> String {
@@ -69,7 +77,7 @@ fn metric(node: &Broker, series: &str) -> f64 {
 #[test]
 fn short_queues_of_many_times_the_memory_survive_a_kill_and_a_restore() {
     const COUNT: u64 = 60;
-    let small = |launch| steady(launch).comparing().env(MEMORY, "4 MiB");
+    let small = |launch| evicting(steady(launch).comparing(), "4 MiB");
     let mut cluster = Cluster::start_with(small);
     let ids = block_on(sleeping(cluster.mqtt(0), "device", 300));
     block_on(fill(cluster.mqtt(1), &ids, 0..COUNT, 5));
@@ -97,29 +105,79 @@ fn short_queues_of_many_times_the_memory_survive_a_kill_and_a_restore() {
     block_on(assert_whole(node.mqtt(), &ids, COUNT));
 }
 
+/// Leaves long queues whose clients have read a little.
+async fn abandon_long_queues(node: &Broker) {
+    let abandoned = sleeping(node.mqtt(), "abandoned", 8).await;
+    fill(node.mqtt(), &abandoned, 0..4_000, 500).await;
+    for id in &abandoned {
+        let limits = props()
+            .u16(prop::RECEIVE_MAXIMUM, 1_000)
+            .u32(prop::SESSION_EXPIRY, 300);
+        let mut reader =
+            reconnect(node.mqtt(), Version::V5, connect(id).resume().props(limits)).await;
+        take(&mut reader, 10).await;
+        reader.cut();
+    }
+}
+
 #[test]
-fn abandoned_long_queues_that_were_read_a_little_cost_later_queues_nothing() {
-    let node = Launch::new("crowded").env(MEMORY, "6 MiB").start();
+fn the_heads_of_long_queues_cost_sleeping_devices_nothing() {
+    let node = Launch::new("crowded").env(MEMORY, "8 MiB").start();
     block_on(async {
-        let abandoned = sleeping(node.mqtt(), "abandoned", 8).await;
-        fill(node.mqtt(), &abandoned, 0..4_000, 500).await;
-        for id in &abandoned {
-            let limits = props()
-                .u16(prop::RECEIVE_MAXIMUM, 20)
-                .u32(prop::SESSION_EXPIRY, 300);
-            let mut reader =
-                reconnect(node.mqtt(), Version::V5, connect(id).resume().props(limits)).await;
-            take(&mut reader, 10).await;
-            reader.cut();
-        }
+        abandon_long_queues(&node).await;
+        assert!(metric(&node, "flotte_backlog_memory_bytes") > f64::from(8 << 20));
         let devices = sleeping(node.mqtt(), "device", 50).await;
-        fill(node.mqtt(), &devices, 0..20, 1).await;
+        let mut backend = publisher(node.mqtt()).await;
+        for id in &devices {
+            publish_numbers(&mut backend, &format!("{id}/cmd"), 0..20).await;
+        }
+        // The node looks at its backlogs four times a second, and nothing shows a look that changes nothing.
+        backend.expect_silence(Duration::from_secs(1)).await;
+        assert_whole(node.mqtt(), &devices, 20).await;
+    });
+}
+
+#[test]
+fn with_evictions_abandoned_long_queues_cost_a_backend_nothing() {
+    let node = evicting(Launch::new("crowded"), "16 MiB").start();
+    block_on(async {
+        abandon_long_queues(&node).await;
         let backend = sleeping(node.mqtt(), "backend", 1).await;
         fill(node.mqtt(), &backend, 0..10_000, 500).await;
         assert_eq!(metric(&node, "flotte_copies_dropped_total"), 0.0);
-        assert_whole(node.mqtt(), &devices, 20).await;
         assert_whole(node.mqtt(), &backend, 10_000).await;
     });
+}
+
+#[test]
+fn a_broadcast_to_many_sessions_goes_to_the_disk_if_that_has_room() {
+    const COUNT: u64 = 1_000;
+    for (disk, is_whole) in [("1 GiB", true), ("3 MiB", false)] {
+        let node = evicting(Launch::new("crowd"), "4 MiB")
+            .env("FLOTTE_SESSION__BACKLOG_DISK", disk)
+            .start();
+        block_on(async {
+            let ids = Vec::from_iter((0..150).map(|number| format!("gone-{number}")));
+            for some in ids.chunks(50) {
+                join_all(some.iter().map(|id| abandon(node.mqtt(), id, "all/#"))).await;
+            }
+            publish_numbers(
+                &mut publisher(node.mqtt()).await,
+                &topic_of("all"),
+                0..COUNT,
+            )
+            .await;
+            let fits =
+                async || (metric(&node, "flotte_backlog_memory_bytes") < 4.6e6).then_some(());
+            until(PATIENCE, "the limit", fits).await;
+            let kept = drain(node.mqtt(), &ids[7], COUNT - 1).await;
+            assert!(
+                kept.is_sorted() && (kept.len() as u64 == COUNT) == is_whole,
+                "{disk}: {}",
+                kept.len()
+            );
+        });
+    }
 }
 
 #[test]

@@ -291,7 +291,7 @@ fn a_forgotten_session_does_not_fill_a_disk_that_other_files_share() {
 #[test]
 fn abandoned_sessions_cost_a_connected_client_on_their_topic_nothing() {
     const COUNT: u64 = 1_500;
-    let node = no_chunks(Launch::new("crowd"))
+    let node = Launch::new("crowd")
         .env("FLOTTE_SESSION__BACKLOG_MEMORY", "4 MiB")
         .start();
     block_on(async {

@@ -88,7 +88,9 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
             } else {
                 BTreeMap::new()
             };
-        if level >= FeatureLevel::PACKS && node.backlogs.spill_rule().chunk_copies > 0 {
+        if node.backlogs.paging_level(level) >= FeatureLevel::PACKS
+            && node.backlogs.spill_rule().chunk_copies > 0
+        {
             for group in caught_up
                 .into_iter()
                 .filter(|id| node.backlogs.is_settled(*id))

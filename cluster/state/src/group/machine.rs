@@ -157,15 +157,14 @@ impl GroupMachine {
         {
             drop(state);
             // One step for all reads and writes, because each step moves the other tasks to a new thread.
-            return long_step(|| {
-                loop {
+            long_step(|| {
+                round.run_io()?;
+                while self.write().advance_round(&mut round, effects)? {
                     round.run_io()?;
-                    let mut state = self.write();
-                    if !state.advance_round(&mut round, effects)? {
-                        return Ok(state);
-                    }
                 }
-            });
+                io::Result::Ok(())
+            })?;
+            return Ok(self.write());
         }
         Ok(state)
     }

@@ -40,6 +40,8 @@ pub fn spill_rule(
     let begin_copies = if has_too_many && level < FeatureLevel::PACKS {
         0
     } else if held.memory_bytes > limits.memory_bytes / 8
+        // Chunks count half against the disk limit.
+        || held.disk_bytes > limits.disk_bytes / 4
         || limits.memory_bytes < u64::from(long_copies) << 12
     {
         long_copies.min(2 * chunk_copies)
@@ -174,6 +176,13 @@ mod tests {
         );
         let begin = |held| spill_rule(16_384, limits, held, FeatureLevel::PACKS).begin_copies;
         assert_eq!(begin(held), 16_384);
+        assert_eq!(
+            begin(BacklogSum {
+                disk_bytes: 300 << 20,
+                ..held
+            }),
+            2_048
+        );
         held.memory_bytes = 20 << 20;
         assert_eq!(begin(held), 2_048);
         held.chunks.queues = 101;

@@ -83,7 +83,7 @@ impl JobLimit {
         if before >= self.floor && pause_ms >= PAUSE_MS_MIN {
             self.batch = Batch {
                 jobs_left: before - before / 8,
-                until_ms: now_ms + pause_ms / 4,
+                until_ms: now_ms + pause_ms,
             };
         }
         if now_ms < self.batch.until_ms {

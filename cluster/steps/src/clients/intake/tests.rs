@@ -165,7 +165,7 @@ fn repeats_need_no_capacity() {
 
 #[test]
 fn a_client_that_acknowledges_its_window_at_once_after_a_pause_gets_one_for_each_lane() {
-    for (job_ms, limit) in [(0, 512), (20, 256)] {
+    for (job_ms, limit) in [(0, 512), (5, 512), (20, 256)] {
         let mut bench = Bench::new(1_024, LaneTerms::default());
         (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..1_000));
         bench.sent();

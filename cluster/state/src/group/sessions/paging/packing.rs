@@ -4,6 +4,9 @@
 //! 2. Above the size in the rule, the queues with the most unsent copies in memory are *evicted* into new packs.
 //!
 //! It decides by sizes that are the same at all replicas, so all make the same packs.
+//!
+//! No leader orders evictions yet (`BacklogConfig::evicts`). Two bounds are missing: what returning readers load can exceed the memory,
+//! and a lost pack changes the sizes at one replica only.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
