@@ -86,7 +86,7 @@ timing_tests() {
 # cluster_tests FILTER THREADS
 cluster_tests() {
     local more=()
-    provide ip nft openssl xz git python3 script mbedtls/ssl.h
+    provide ip nft openssl xz git python3 script mbedtls/ssl.h mkfs.ext4 xfs_io
     ((!FLOTTE_LONG)) || more=(--include-ignored)
     run_suite cluster "$1" --test-threads "$2" "${more[@]}"
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use flotte_tests::broker::fresh_dir;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
@@ -13,16 +14,14 @@ use serde_json::json;
 
 use super::backlogs::{PATIENCE, abandon, drain, publisher};
 use crate::backup::{backup, restore};
-use crate::common::{publish_numbers, reconnect, take, wait_replicas_agree};
+use crate::common::{ctl, publish_numbers, reconnect, take, wait_replicas_agree};
 use crate::sinks::Hook;
-
-const MEMORY: &str = "FLOTTE_SESSION__BACKLOG_MEMORY";
 
 /// Turns evictions on, which are unfinished.
 fn evicting(launch: Launch, memory: &str) -> Launch {
     launch
         .env("UNFINISHED_FLOTTE_EVICTIONS", 1)
-        .env(MEMORY, memory)
+        .env("FLOTTE_SESSION__BACKLOG_MEMORY", memory)
 }
 
 /// A topic stays in memory, so a long one fills the memory with few messages.
@@ -108,8 +107,8 @@ fn short_queues_of_many_times_the_memory_survive_a_kill_and_a_restore() {
 /// Leaves long queues whose clients have read a little.
 async fn abandon_long_queues(node: &Broker) {
     let abandoned = sleeping(node.mqtt(), "abandoned", 8).await;
-    fill(node.mqtt(), &abandoned, 0..4_000, 500).await;
     for id in &abandoned {
+        publish_numbers(&mut publisher(node.mqtt()).await, &topic_of(id), 0..3_000).await;
         let limits = props()
             .u16(prop::RECEIVE_MAXIMUM, 1_000)
             .u32(prop::SESSION_EXPIRY, 300);
@@ -122,10 +121,18 @@ async fn abandon_long_queues(node: &Broker) {
 
 #[test]
 fn the_heads_of_long_queues_cost_sleeping_devices_nothing() {
-    let node = Launch::new("crowded").env(MEMORY, "8 MiB").start();
+    let file = fresh_dir("heads").join("flotte.toml");
+    let limit = |mib: u32| {
+        std::fs::write(&file, format!("[session]\nbacklog_memory = '{mib} MiB'\n")).unwrap()
+    };
+    limit(60);
+    let node = Launch::new("crowded")
+        .env("FLOTTE_CONFIG", file.display())
+        .start();
     block_on(async {
         abandon_long_queues(&node).await;
-        assert!(metric(&node, "flotte_backlog_memory_bytes") > f64::from(8 << 20));
+        limit(2);
+        assert_eq!(ctl(node.admin(), &["reload"]).1, Some(0));
         let devices = sleeping(node.mqtt(), "device", 50).await;
         let mut backend = publisher(node.mqtt()).await;
         for id in &devices {
@@ -133,6 +140,11 @@ fn the_heads_of_long_queues_cost_sleeping_devices_nothing() {
         }
         // The node looks at its backlogs four times a second, and nothing shows a look that changes nothing.
         backend.expect_silence(Duration::from_secs(1)).await;
+        let held = metric(&node, "flotte_backlog_memory_bytes");
+        assert!(
+            held > f64::from(3 << 20),
+            "the heads take only {held} bytes"
+        );
         assert_whole(node.mqtt(), &devices, 20).await;
     });
 }

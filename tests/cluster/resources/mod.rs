@@ -3,6 +3,7 @@
 mod backlogs;
 mod backpressure;
 mod idle;
+mod life;
 mod limits;
 mod link_backpressure;
 mod long_queues;
