@@ -88,8 +88,6 @@ pub struct BacklogConfig {
     pub limits: SetLimits,
     /// From this many unsent copies on, a queue goes into chunks. 0 for never.
     pub spill_copies: u32,
-    /// Short queues go into packs when the memory is short. That is unfinished, so only tests turn it on.
-    pub evicts: bool,
 }
 
 /// Limits on the data that session groups store for clients, connected or not.

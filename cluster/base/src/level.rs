@@ -120,6 +120,12 @@ impl FeatureLevel {
     /// In a shortage, the lanes of a queue count together.
     pub const WHOLE_QUEUES: FeatureLevel = FeatureLevel(11);
 
+    /// A change to "hash-client" takes effect in a shared queue that never empties.
+    pub const SLOT_SWITCH: FeatureLevel = FeatureLevel(11);
+
+    /// The refusal of an Open says how old the connection is that it would replace.
+    pub const DATED_CONFLICTS: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

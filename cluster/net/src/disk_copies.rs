@@ -2,25 +2,40 @@
 //! part in consensus.
 //!
 //! Each control frame says how far its sender has synced its journal. A new process that starts below that has an outdated copy.
-//! It is a clone if the previous process still answers.
+//! It is a clone if the previous process still answers. While that process only seems paused, the new one waits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotte_cluster_base::replica::JournalEnd;
-use flotte_proto::{DiskCopy, Hello};
+use flotte_proto::{DiskCopy, Hello, ProbeRequest};
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::identity::Named;
 use super::network::Shared;
-use super::{MEMBERS_MAX, NodeId, PeerIdentity};
+use super::peer::Peer;
+use super::{CallError, MEMBERS_MAX, NodeId, PeerIdentity};
 
 /// Entries for members, and for nodes that this one does not know as members yet.
 const ENTRIES_MAX: usize = 4 * MEMBERS_MAX;
 /// How long a handshake waits for the previous process. It is below the timeout of the handshake.
 const ORIGINAL_ANSWERS_WITHIN: Duration = Duration::from_millis(1_500);
+/// The part of that time in which its address must accept a connection.
+const ACCEPTS_WITHIN: Duration = Duration::from_millis(300);
+/// After this silence, the previous process counts as dead although its address accepts connections.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// What a node finds out about the disk of a process.
+#[derive(Debug, Clone, PartialEq)]
+pub enum DiskVerdict {
+    Own,
+    /// The previous process of that node may be paused. The text says so.
+    Pending(String),
+    Copy(DiskCopy),
+}
 
 /// The highest position that the latest admitted process of each peer has reported.
 #[derive(Debug, Default)]
@@ -100,36 +115,82 @@ impl Shared {
         self.journal_ends.check(theirs)
     }
 
-    /// Rejects a process if another one with its node id answers.
-    pub(super) async fn check_unique(&self, theirs: &Hello) -> Result<(), String> {
-        let known = self.peers.read().get(&NodeId(theirs.node_id)).cloned();
-        if let Some(Ok(session)) = known.map(|peer| peer.session())
-            && session.peer.process != theirs.process
-            && timeout(ORIGINAL_ANSWERS_WITHIN, session.is_alive()).await == Ok(true)
-        {
-            let original = &session.peer;
-            return Err(format!(
-                "{} is a clone: node {:?} at {:?} has the same id, and is running",
-                Named(theirs),
-                original.name,
-                original.advertise
-            ));
-        }
-        Ok(())
+    /// Looks for another process with the same node id.
+    pub(super) async fn check_unique(&self, theirs: &Hello) -> DiskVerdict {
+        let Some(peer) = self.peers.read().get(&NodeId(theirs.node_id)).cloned() else {
+            return DiskVerdict::Own;
+        };
+        let on_stream = async {
+            let session = peer
+                .session()
+                .ok()
+                .filter(|one| one.peer.process != theirs.process)?;
+            let is_alive = timeout(ORIGINAL_ANSWERS_WITHIN, session.is_alive()).await == Ok(true);
+            is_alive.then(|| clone_of(theirs, &session.peer))
+        };
+        let (on_stream, at_address) = tokio::join!(on_stream, self.ask_address(&peer, theirs));
+        on_stream.unwrap_or(at_address)
     }
 
-    /// See [`Network::disk_copy`](super::Network::disk_copy).
-    pub(super) async fn disk_copy(&self, theirs: &Hello) -> Option<DiskCopy> {
+    /// Asks at the previous address of a node that has a new one. The kernel accepts connections for a paused process.
+    async fn ask_address(&self, peer: &Peer, theirs: &Hello) -> DiskVerdict {
+        let (address, silent_since) = (peer.address(), *peer.silent_since.lock());
+        let is_recent =
+            peer.session().is_ok() || silent_since.is_some_and(|at| at.elapsed() < PAUSE_MAX);
+        let has_moved =
+            peer.advertised() != theirs.advertise && !self.journal_ends.is_admitted(theirs);
+        let accepts = async || {
+            let connected = timeout(ACCEPTS_WITHIN, TcpStream::connect(&address)).await;
+            connected.is_ok_and(|socket| socket.is_ok())
+        };
+        if !is_recent || !has_moved || !accepts().await {
+            return DiskVerdict::Own;
+        }
+        let request = ProbeRequest {
+            hello: Some(self.identity.hello()),
+            ..ProbeRequest::default()
+        };
+        let within = ORIGINAL_ANSWERS_WITHIN - ACCEPTS_WITHIN;
+        let is_twin = |one: &Hello| one.node_id == theirs.node_id && one.process != theirs.process;
+        match self.config.probe(&address, request, within).await {
+            Ok(answer) => (answer.hello.filter(is_twin)).map_or(DiskVerdict::Own, |original| {
+                clone_of(theirs, &original.into())
+            }),
+            Err(CallError::Timeout) => DiskVerdict::Pending(format!(
+                "{} may be a clone: a process at {address:?}, where that node was, does not answer. End it, or wait a minute",
+                Named(theirs)
+            )),
+            Err(_) => DiskVerdict::Own,
+        }
+    }
+
+    /// See [`Network::disk_verdict`](super::Network::disk_verdict).
+    pub(super) async fn disk_verdict(&self, theirs: &Hello) -> DiskVerdict {
         // A late probe of an admitted process may name its previous incarnation.
         if self.journal_ends.is_admitted(theirs) {
-            return None;
+            return DiskVerdict::Own;
         }
-        let (is_clone, why) = match self.check_unique(theirs).await {
-            Err(why) => (true, why),
-            Ok(()) => (false, self.check_age(theirs).err()?),
-        };
-        Some(DiskCopy { is_clone, why })
+        match (self.check_unique(theirs).await, self.check_age(theirs)) {
+            (DiskVerdict::Own, Err(why)) => DiskVerdict::Copy(DiskCopy {
+                is_clone: false,
+                why,
+            }),
+            (verdict, _) => verdict,
+        }
     }
+}
+
+fn clone_of(theirs: &Hello, original: &PeerIdentity) -> DiskVerdict {
+    let why = format!(
+        "{} is a clone: node {:?} at {:?} has the same id, and is running",
+        Named(theirs),
+        original.name,
+        original.advertise
+    );
+    DiskVerdict::Copy(DiskCopy {
+        is_clone: true,
+        why,
+    })
 }
 
 #[cfg(test)]

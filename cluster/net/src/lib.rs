@@ -35,7 +35,7 @@ use std::time::Duration;
 
 pub use calls::Answer;
 pub use diagnosis::Diagnosis;
-pub use disk_copies::JournalEnds;
+pub use disk_copies::{DiskVerdict, JournalEnds};
 use flotte_cluster_base::id::NodeId;
 use flotte_cluster_base::tls::Tls;
 use flotte_proto::envelope::Body;

@@ -15,7 +15,7 @@ use flotte_proto::node_server::NodeServer;
 use futures::{Stream, StreamExt};
 use metrics::counter;
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::sleep;
 use tonic::transport::Server;
 
@@ -35,10 +35,22 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 const PING_CALLER_AFTER: Duration = Duration::from_secs(120);
 /// Pause after a failed accept (out of file descriptors), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The connections that the kernel accepts for a paused process. They show its peers that it is not dead.
+const BACKLOG: u32 = 4_096;
 
-pub(super) async fn bind(bind: SocketAddr) -> Result<(TcpListener, SocketAddr), NetError> {
+pub(super) fn bind(bind: SocketAddr) -> Result<(TcpListener, SocketAddr), NetError> {
     let failed = |source| NetError::Bind { bind, source };
-    let listener = TcpListener::bind(bind).await.map_err(failed)?;
+    let listen = || {
+        let socket = if bind.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(bind)?;
+        socket.listen(BACKLOG)
+    };
+    let listener = listen().map_err(failed)?;
     let local = listener.local_addr().map_err(failed)?;
     Ok((listener, local))
 }

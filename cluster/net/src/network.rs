@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use flotte_proto::envelope::Body;
 use flotte_proto::node_client::NodeClient;
-use flotte_proto::{DiskCopy, Hello, ProbeRequest, ProbeResponse};
+use flotte_proto::{Hello, ProbeRequest, ProbeResponse};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -24,8 +24,8 @@ use super::outbox::{self, Frames, Outbox};
 use super::peer::Peer;
 use super::pings::{LARGE_FROM, Pinger};
 use super::{
-    Answer, CallError, Diagnosis, Handler, Identity, JournalEnds, LastIps, NetConfig, NetError,
-    NodeId, OutboundLink, Priority, link, listener,
+    Answer, CallError, Diagnosis, DiskVerdict, Handler, Identity, JournalEnds, LastIps, NetConfig,
+    NetError, NodeId, OutboundLink, Priority, link, listener,
 };
 
 /// The connections to all peers, and the cluster port. Clones share one transport.
@@ -87,7 +87,7 @@ pub(super) enum Kind {
 impl Network {
     /// Binds the cluster port. This is a separate step because the node's identity needs the address.
     pub async fn bind(bind: SocketAddr) -> Result<Bound, NetError> {
-        let (listener, local) = listener::bind(bind).await?;
+        let (listener, local) = listener::bind(bind)?;
         Ok(Bound { listener, local })
     }
 
@@ -162,8 +162,8 @@ impl Network {
     }
 
     /// Tells whether a process of this cluster runs on a copy of a peer's disk.
-    pub async fn disk_copy(&self, theirs: &Hello) -> Option<DiskCopy> {
-        self.shared.disk_copy(theirs).await
+    pub async fn disk_verdict(&self, theirs: &Hello) -> DiskVerdict {
+        self.shared.disk_verdict(theirs).await
     }
 
     /// Ends all control streams and inbound links, and refuses new ones until the process ends. The first reason is kept.

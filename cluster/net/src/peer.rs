@@ -52,6 +52,8 @@ pub(super) struct Peer {
     state: RwLock<State>,
     /// The incarnation whose stream broke last, and its last sign of life. `None` once that incarnation is connected again.
     pub(super) lost: Mutex<Option<(u64, Instant)>>,
+    /// The last sign of life, if the last stream ended after a long silence. The process may be paused.
+    pub(super) silent_since: Mutex<Option<Instant>>,
     /// Ends the wait before the next attempt.
     wake: Notify,
     cancel: CancellationToken,
@@ -105,6 +107,7 @@ impl Peer {
             detour: Mutex::new(None),
             state: RwLock::new(State::Down),
             lost: Mutex::new(None),
+            silent_since: Mutex::new(None),
             wake: Notify::new(),
             cancel,
             last_error: Mutex::new(None),
@@ -142,7 +145,11 @@ impl Peer {
     /// The address at which the peer has answered, or else the one that it advertises.
     pub(super) fn address(&self) -> String {
         let detour = self.detour.lock().map(|address| address.to_string());
-        detour.unwrap_or_else(|| self.address.borrow().1.clone())
+        detour.unwrap_or_else(|| self.advertised())
+    }
+
+    pub(super) fn advertised(&self) -> String {
+        self.address.borrow().1.clone()
     }
 
     /// The stream, or why there is none.
@@ -380,6 +387,9 @@ impl Peer {
                 _ = address.changed() => (Retry::Now, "the address changed".to_owned()),
             };
         };
+        let heard_at = Some(*session.heard_at.lock());
+        *self.silent_since.lock() =
+            heard_at.filter(|at| at.elapsed() >= shared.config.keep_alive_timeout);
         self.set_state(shared, State::Down);
         // A deliberate reconnect is no loss.
         if matches!(retry, Retry::AfterBackoff) {

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection::Caller;
+use super::disk_copies::DiskVerdict;
 use super::first_message::turned_away;
 use super::link::{FRAMES_MAX, InboundFrames, Queue};
 use super::network::{Kind, Shared, chain};
@@ -58,8 +59,11 @@ impl Service {
 
     /// Checks whether a node may open a stream. The error is sent to that node.
     async fn admit(&self, theirs: &Hello) -> Result<(), String> {
-        let unique = self.shared.check_unique(theirs).await;
-        let admitted = unique.and_then(|()| admit(&self.shared, theirs));
+        let admitted = match self.shared.check_unique(theirs).await {
+            DiskVerdict::Own => admit(&self.shared, theirs),
+            DiskVerdict::Pending(why) => Err(why),
+            DiskVerdict::Copy(copy) => Err(copy.why),
+        };
         let mut refusals = self.refusals.lock();
         match &admitted {
             Ok(()) => {

@@ -12,7 +12,8 @@ const BATCH: usize = 1_024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogBudget {
     pub memory_bytes: u64,
-    /// The part of `memory_bytes` that cannot go to the disk. Only that can cause drops.
+    /// The part of `memory_bytes` that cannot go to the disk. Only that can cause drops. The summaries of chunks are left out,
+    /// because `disk_max` bounds them.
     pub pinned_memory_bytes: u64,
     pub memory_max: u64,
     pub disk_bytes: u64,
@@ -38,7 +39,8 @@ impl Cluster {
         let (held, budget) = (self.node.backlog(), self.node.backlogs.budget());
         BacklogBudget {
             memory_bytes: held.memory_bytes,
-            pinned_memory_bytes: held.evicted().memory_bytes,
+            pinned_memory_bytes: (held.evicted().memory_bytes)
+                .saturating_sub(held.chunks.memory_bytes),
             memory_max: budget.memory_bytes,
             disk_bytes: held.disk_bytes,
             disk_max: budget.disk_bytes,

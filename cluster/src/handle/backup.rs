@@ -49,7 +49,7 @@ impl Cluster {
     /// Returns what counts the space that the sessions and queues of a backup would take in this cluster.
     pub fn restore_needs(&self) -> RestoreNeeds {
         let spills = self.node.backlogs.spill_rule().chunk_copies > 0;
-        let level = self.node.backlogs.paging_level(self.feature_level());
+        let level = self.feature_level();
         let groups = self.node.meta.read().settings().session_groups.max(1);
         RestoreNeeds::new(groups, level).spilling(spills && level >= FeatureLevel::CHUNKS)
     }

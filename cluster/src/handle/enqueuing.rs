@@ -33,6 +33,7 @@ impl Cluster {
     /// [`Cluster::group_capacity`] resolves.
     ///
     /// A message that can be refused must have passed [`Cluster::is_full_for`]. QoS 0 cannot be refused, so that check drops it here.
+    /// Wills and presence events wait here for space, once they have used a small part of the reserve.
     pub fn enqueue(
         &self,
         group: GroupId,
@@ -40,15 +41,23 @@ impl Cluster {
         progress: Option<Arc<dyn Progress>>,
         done: impl FnOnce(EnqueueReply) + Send + 'static,
     ) -> Option<SizeClass> {
-        let message = Message {
+        let mut message = Message {
             enqueue,
             since: Instant::now(),
             progress,
             done: Box::new(done),
+            disk_space: None,
         };
-        if self.is_full_for(group) && message.may_be_dropped() {
-            counter!("flotte_full_group_dropped_total").increment(1);
-            return None;
+        if self.is_full_for(group) {
+            if message.may_be_dropped() {
+                counter!("flotte_full_group_dropped_total").increment(1);
+                return None;
+            }
+            if message.enqueue.key.is_some() && !self.node.disk.lends(message.bytes()) {
+                let node = Arc::clone(&self.node);
+                message.disk_space =
+                    Some(Box::pin(async move { node.disk.space_for(group).await }));
+            }
         }
         self.node.incarnation()?.enqueuing.enqueue(group, message)
     }

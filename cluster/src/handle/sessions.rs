@@ -1,5 +1,6 @@
 //! Access to a durable session from its client's node.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,8 +17,9 @@ use flotte_proto::{
     Replayed, SnTopicId, Subscribe, SubscribeReply, Subscription, Wants,
 };
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::subscribed::{Subscribed, route};
 use crate::runtime::{Due, Incarnation, InitialState, Message, Node, RemoteReader};
@@ -50,6 +52,10 @@ pub struct DurableSession {
     devices: Arc<DeviceGroups>,
     /// How many of them the Open has named. A filter stays own, or routed, for the whole connection.
     patterns: u32,
+    /// The last page was empty, although the queue has further copies.
+    is_held_back: AtomicBool,
+    /// Held from a request for more copies near the high-water mark until the next acknowledgement.
+    loan: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl std::fmt::Debug for DurableSession {
@@ -89,6 +95,8 @@ impl DurableSession {
             beginning: InitialState::default(),
             devices,
             patterns: open.queue.map_or(0, |limits| limits.device_patterns),
+            is_held_back: AtomicBool::new(false),
+            loan: Mutex::default(),
         };
         durable.beginning = match near {
             Some(machine) => {
@@ -147,14 +155,42 @@ impl DurableSession {
 
     /// Returns queued copies from sequence `from` that are available and may be sent now. The watcher is notified of more.
     pub fn page(&self, from: u64) -> Vec<QueuedCopy> {
-        let Some(machine) = self.machine() else {
-            return self.remote().page(from);
+        let (page, is_held_back) = if let Some(machine) = self.machine() {
+            let state = machine.read();
+            let (session, sessions) =
+                (state.session_of(&self.client, self.epoch), state.sessions());
+            let page = session.map_or(Vec::new(), |number| sessions.page(number, from, PAGE));
+            let waits =
+                page.is_empty() && session.is_some_and(|one| sessions.waits_for_load(one, from));
+            (page, waits)
+        } else {
+            self.remote().page(from)
         };
-        let state = machine.read();
-        let session = state.session_of(&self.client, self.epoch);
-        session.map_or(Vec::new(), |number| {
-            state.sessions().page(number, from, PAGE)
-        })
+        self.is_held_back.store(is_held_back, Ordering::Relaxed);
+        page
+    }
+
+    /// Tells whether the last page was empty because further copies may lie on disk.
+    pub fn is_held_back(&self) -> bool {
+        self.is_held_back.load(Ordering::Relaxed)
+    }
+
+    /// Asks the group to load the copies from sequence `from` on, although its memory is short. The connection will hold some of them,
+    /// so near the high-water mark only a few connections ask. Their acknowledgements then free memory for the others.
+    pub fn ask_for(&self, from: u64) {
+        let (backlogs, mut loan) = (&self.node.backlogs, self.loan.lock());
+        let has_spare = backlogs.has_spare_memory();
+        if !has_spare && loan.is_none() {
+            *loan = Arc::clone(&backlogs.borrowers).try_acquire_owned().ok();
+        }
+        if (has_spare || loan.is_some())
+            && self.node.meta.read().feature_level() >= FeatureLevel::PACKS
+        {
+            self.incarnation.acks.add(self.group, |acks| {
+                acks.handle_wanted(self.key(), from);
+                Due::Later
+            });
+        }
     }
 
     /// How many copies the group lets the connection read, until they are settled.
@@ -251,6 +287,7 @@ impl DurableSession {
 
     /// Records acknowledged or dropped messages. `watcher` is notified once the group has committed the received QoS 2 ones.
     pub fn settle(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
+        self.loan.lock().take();
         // Skipped QoS 2 copies hold back the later ones until the commit.
         let skipped = settled.iter().filter(|(_, fate)| *fate != Fate::Delivered);
         let may_stall = 2 * skipped.count() >= self.unreceived_max.max(1) as usize;
@@ -322,6 +359,7 @@ impl DurableSession {
             enqueue,
             since: Instant::now(),
             progress: None,
+            disk_space: None,
             done: Box::new(move |reply| {
                 let _ = done.send(reply);
             }),

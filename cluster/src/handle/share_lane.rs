@@ -164,11 +164,13 @@ impl MemberLane {
         let page = match self.node.machine_of(self.group).filter(is_readable) {
             Some(machine) => member::page(&machine.read(), &self.key, joined, from, PAGE),
             None if joined == NOT_JOINED => Vec::new(),
-            None => self
-                .remote
-                .lock()
-                .get_or_insert_with(|| Arc::new(reader()))
-                .page(from),
+            None => {
+                self.remote
+                    .lock()
+                    .get_or_insert_with(|| Arc::new(reader()))
+                    .page(from)
+                    .0
+            }
         };
         if let Some(last) = page.last() {
             self.read_end.store(last.sequence + 1, Ordering::Release);

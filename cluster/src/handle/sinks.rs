@@ -174,6 +174,7 @@ impl SinkLane {
                 enqueue,
                 since: Instant::now(),
                 progress: None,
+                disk_space: None,
                 done,
             },
         );

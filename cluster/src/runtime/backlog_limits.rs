@@ -1,6 +1,7 @@
 //! This node's limits on durable queues, as they are in force. A reload and each measurement change them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use flotte_cluster_steps::clients::outgrown::Sizes;
 use flotte_cluster_steps::clients::spilling::{GroupMemory, Inflow, disk_bytes_max, spill_rule};
 use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule, SpillRule};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::clients::member_ends::MemberEnds;
 use super::node::Node;
@@ -22,6 +23,7 @@ use crate::config::BacklogConfig;
 
 /// The limit of a queue without one, while nodes below feature level 8 cannot limit their backlogs.
 const LEGACY_MESSAGES_MAX: u32 = 10_000;
+const BORROWERS_MAX: usize = 64;
 
 pub struct Backlogs {
     current: RwLock<Current>,
@@ -35,13 +37,14 @@ pub struct Backlogs {
     pub sizes: Mutex<Sizes>,
     /// Replicas that this node must not cut exceed its memory. It then counts as full in the groups that need it.
     pub lacks_memory: AtomicBool,
+    /// The connections that may ask for more messages while the process has no spare memory.
+    pub borrowers: Arc<Semaphore>,
 }
 
 struct Current {
     rules: QueueRules,
     budget: Budget,
     spill_copies: u32,
-    evicts: bool,
     /// It follows each measurement.
     spill_rule: SpillRule,
     inflow: Inflow,
@@ -49,6 +52,8 @@ struct Current {
     replicas: BTreeMap<GroupId, Measured>,
     /// Their sum.
     held: BacklogSum,
+    /// The memory of the process at that time.
+    memory: Option<Memory>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -71,7 +76,6 @@ impl Backlogs {
                 rules: QueueRules::new(&config.rules),
                 budget: Budget::new(config.limits),
                 spill_copies: config.spill_copies,
-                evicts: config.evicts,
                 spill_rule: spill_rule(
                     config.spill_copies,
                     Limits::ZERO,
@@ -81,11 +85,13 @@ impl Backlogs {
                 inflow: Inflow::default(),
                 replicas: BTreeMap::new(),
                 held: BacklogSum::default(),
+                memory: None,
             }),
             rules: watch::Sender::new((1, config.rules.clone())),
             member_ends: RwLock::default(),
             sizes: Mutex::default(),
             lacks_memory: false.into(),
+            borrowers: Arc::new(Semaphore::new(BORROWERS_MAX)),
             spread: watch::Sender::new(0),
         }
     }
@@ -136,13 +142,10 @@ impl Backlogs {
         self.current.read().spill_rule
     }
 
-    /// The feature level whose paging this node uses in a cluster of this `level`.
-    pub fn paging_level(&self, level: FeatureLevel) -> FeatureLevel {
-        if self.current.read().evicts {
-            level
-        } else {
-            level.min(FeatureLevel::CHUNKS)
-        }
+    /// Tells whether the process is well below its high-water mark.
+    pub fn has_spare_memory(&self) -> bool {
+        let memory = self.current.read().memory;
+        memory.is_none_or(|memory| memory.used < memory.high_water / 16 * 13)
     }
 
     /// The last measurement, as a group sees it.
@@ -184,15 +187,10 @@ impl Node {
 
     /// The rule for the next entry of a group that this node leads.
     pub fn spill_rule_of(&self, group: GroupId) -> SpillRule {
-        let evicts = self.backlogs.current.read().evicts;
-        let packs = evicts.then(|| {
-            let pinned_bytes = self
-                .machine_of(group)
-                .map_or(0, |one| one.backlog().pinned_bytes);
-            self.backlogs.memory_of(group).pack_rule(pinned_bytes)
-        });
+        let machine = self.machine_of(group);
+        let now = machine.map(|one| one.backlog()).unwrap_or_default();
         SpillRule {
-            packs,
+            packs: Some(self.backlogs.memory_of(group).pack_rule(now)),
             ..self.backlogs.spill_rule()
         }
     }
@@ -201,7 +199,6 @@ impl Node {
     /// memory that evictions can free.
     pub fn measure_backlogs(&self, caught_up: &BTreeSet<GroupId>) -> BacklogSum {
         let level = self.meta.read().feature_level();
-        let level = self.backlogs.paging_level(level);
         let (mut replicas, mut replicated_bytes) = (BTreeMap::new(), 0);
         let groups = self.groups.read().clone();
         for (&id, replica) in &groups {
@@ -250,7 +247,7 @@ impl Node {
             held,
             level,
         );
-        (current.replicas, current.held) = (replicas, held);
+        (current.replicas, current.held, current.memory) = (replicas, held, memory);
         current
             .replicas
             .values()

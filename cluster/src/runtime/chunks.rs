@@ -119,7 +119,12 @@ async fn repair(node: &Node, group: &Group, file: &ChunkFile) -> bool {
                 "{why}. The next start makes it again"
             )));
         }
-        Repair::DamagedEverywhere => file.set_lost(),
+        Repair::DamagedEverywhere => {
+            file.set_lost();
+            // A new replica must not make the file again from the log: its queues would differ from those of the others.
+            let group = group.clone();
+            tokio::spawn(async move { group.compact().await });
+        }
         // The others have read and deleted the chunk. Only their present state can replace this replica.
         Repair::Unknown if is_overdue => node.die_in_quarantine(&Quarantine {
             cause: Cause::Damaged,

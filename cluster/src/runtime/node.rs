@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use flotte_cluster_base::fatal::FatalError;
@@ -112,6 +112,8 @@ pub struct Disk {
     full_groups: RwLock<Vec<GroupId>>,
     /// Each publish asks this, so it takes no lock.
     has_full_groups: AtomicBool,
+    /// See [`Disk::lends`].
+    lent_bytes: AtomicUsize,
 }
 
 impl Disk {
@@ -129,7 +131,28 @@ impl Disk {
         self.is_full() || self.has_full_groups() && self.full_groups.read().contains(&group)
     }
 
+    /// Tells whether a message that cannot be refused may enter a full group. Some may, so that wills still reach their readers.
+    pub fn lends(&self, message_bytes: usize) -> bool {
+        const LENT_BYTES_MAX: usize = 4 << 20;
+        const ENTRY_BYTES: usize = 256;
+        let take =
+            |lent: usize| (lent < LENT_BYTES_MAX).then(|| lent + message_bytes + ENTRY_BYTES);
+        let lent = &self.lent_bytes;
+        lent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .is_ok()
+    }
+
+    /// Waits until the group is not full.
+    pub async fn space_for(&self, group: GroupId) {
+        while self.is_full_for(group) {
+            tokio::time::sleep(flotte_cluster_base::tick::SLOW).await;
+        }
+    }
+
     pub fn set_full_groups(&self, groups: Vec<GroupId>) {
+        if groups.is_empty() && !self.is_full() {
+            self.lent_bytes.store(0, Ordering::Relaxed);
+        }
         self.has_full_groups
             .store(!groups.is_empty(), Ordering::Relaxed);
         *self.full_groups.write() = groups;

@@ -124,7 +124,6 @@ fn config(dir: &std::path::Path) -> Config {
             rules: Vec::new(),
             limits: crate::config::SetLimits::default(),
             spill_copies: 16_384,
-            evicts: false,
         },
         disk: limits(),
         feature_level: FeatureLevel::KNOWN,

@@ -602,15 +602,18 @@ pub struct PackRule {
     /// Above this size, the largest queues are evicted into packs.
     #[prost(uint64, tag = "1")]
     pub resident_bytes: u64,
-    /// Above this size, only readers that have nothing to read get a chunk.
+    /// Near that size, the readers of the group divide this much equally for their heads.
     #[prost(uint64, tag = "2")]
-    pub loading_bytes: u64,
+    pub readers_bytes: u64,
     /// A broadcast is evicted if it then counts at most this percentage of the freed memory against the disk limit.
     #[prost(uint32, tag = "3")]
     pub spare_percent: u32,
     /// An eviction joins the small chunks at the end of a queue, if there are this many. 0 = never.
     #[prost(uint32, tag = "4")]
     pub join_from: u32,
+    /// Broadcasts take more space in chunks. They are evicted only if the other copies are, and more than this size is still left.
+    #[prost(uint64, tag = "5")]
+    pub broadcast_bytes: u64,
 }
 /// The place of a chunk in a pack: a file that it shares with other chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -625,6 +628,9 @@ pub struct ChunkPlace {
     /// The sum of `ChunkSummary.bytes` over all chunks that were written into the pack.
     #[prost(uint64, tag = "4")]
     pub pack_bytes: u64,
+    /// This many copies at the front have left the chunk.
+    #[prost(uint32, tag = "5")]
+    pub skipped: u32,
 }
 /// In a snapshot, it stands between the copies of its queue.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2556,6 +2562,9 @@ pub struct OpenReply {
     /// Nothing changed: another node opened the client at this epoch, which the proposing node had not seen. 0 = no conflict.
     #[prost(uint64, tag = "5")]
     pub conflict: u64,
+    /// Since level 11: how long before this entry that happened, or 0 if that is unknown.
+    #[prost(uint64, tag = "15")]
+    pub conflict_age_ms: u64,
     /// With `outbox_first`: the messages to publish; unset = none.
     #[prost(message, optional, tag = "6")]
     pub outbox: ::core::option::Option<ReturnedMessages>,
@@ -3200,6 +3209,9 @@ pub struct SettledSession {
     /// Since level 10, with `share`. It applies after the runs.
     #[prost(message, optional, tag = "21")]
     pub intake: ::core::option::Option<IntakeReport>,
+    /// Since level 11: the client could take the messages from this sequence on, and has waited for them.
+    #[prost(uint64, optional, tag = "22")]
+    pub wants: ::core::option::Option<u64>,
 }
 /// What the node of a member has taken from one lane, and what it wants.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3759,6 +3771,9 @@ pub struct SessionRecord {
     /// Since level 10: 1 + the number of copies behind the last one that must stay in memory. 0 = there is no such copy.
     #[prost(uint32, tag = "71")]
     pub behind_kept: u32,
+    /// Since level 11: the present connection may have sent the messages before this sequence, although they have left the head.
+    #[prost(uint64, tag = "72")]
+    pub offered_end: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RefusalRecord {
@@ -3824,6 +3839,19 @@ pub struct QueueRecord {
     /// Since level 9.
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
+    /// Since level 11.
+    #[prost(message, optional, tag = "99")]
+    pub switch: ::core::option::Option<SlotSwitch>,
+}
+/// The change of a queue from slots by topic to slots by publisher. Both are state times, or 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotSwitch {
+    /// Until then, new messages behind such a backlog go by topic too.
+    #[prost(uint64, tag = "1")]
+    pub by_topic_until_ms: u64,
+    /// Until then, a message with a slot waits for the earlier ones.
+    #[prost(uint64, tag = "2")]
+    pub holds_until_ms: u64,
 }
 /// A client that has unsubscribed, with the QoS 1 messages that it has still to acknowledge.
 #[derive(Clone, PartialEq, ::prost::Message)]

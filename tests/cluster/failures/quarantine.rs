@@ -309,6 +309,28 @@ fn a_clone_exits_for_good_and_disturbs_nobody() {
 }
 
 #[test]
+fn a_clone_does_not_evict_an_original_that_is_paused() {
+    let cluster = healing_cluster();
+    let (first, original) = (&cluster.nodes[0], &cluster.nodes[2]);
+    let older = disk::snapshot(original);
+    store(original, 100..200);
+    for image in [Some(older), None] {
+        original.pause();
+        let image = image.unwrap_or_else(|| disk::copy_of(original.data_dir()));
+        let clone = Launch::new("n3").data_dir(&image).env(REJOIN, true);
+        let mut clone = clone.arg("--join").arg(first.cluster().to_string()).spawn();
+        wait_says(first, "is down");
+        clone.wait_logged("may be a clone");
+        // By then, the streams to the original have ended.
+        first.wait_logged("no handshake");
+        original.resume();
+        assert_exits(&mut clone, 73, "is a clone");
+        wait_node_ready(original);
+    }
+    assert_stored(original, 200);
+}
+
+#[test]
 fn nodes_from_one_used_image_report_each_other() {
     let mut first = Launch::new("first").bind("cluster", free_address()).start();
     let image = disk::snapshot(&first);

@@ -6,8 +6,10 @@ use std::time::Duration;
 use flotte_tests::bridge::wait_for;
 use flotte_tests::broker::START_LIMIT;
 
-use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, launches, steady};
+use flotte_tests::cluster::{DEFAULT_DOWN_AFTER, launches, steady, wait_node_ready};
+use flotte_tests::faults::slow::{Quality, SlowLink};
 use flotte_tests::packets::Connect;
+use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
 use flotte_tests::{
@@ -17,11 +19,13 @@ use flotte_tests::{
 use futures::{StreamExt, stream};
 
 use super::is_long;
-use crate::common::{durable, numbers, publish_numbers, take};
+use super::wire::noise;
+use crate::common::{ctl, durable, numbers, publish_numbers, take};
 
 const V5: Version = Version::V5;
 const PATIENCE: Duration = Duration::from_secs(60);
 const QUOTA_EXCEEDED: u8 = 0x97;
+const APPLIED: &str = r#"flotte_raft_applied_index{group="1"}"#;
 
 pub fn start(nodes: usize, adjust: impl Fn(usize, Launch) -> Launch) -> Cluster {
     let all = launches(nodes).into_iter().enumerate();
@@ -48,7 +52,7 @@ fn near_and_far(cluster: &Cluster) -> (usize, [usize; 2]) {
 }
 
 fn applied(node: &Broker) -> f64 {
-    admin::metric(node.admin(), r#"flotte_raft_applied_index{group="1"}"#).unwrap_or_default()
+    admin::metric(node.admin(), APPLIED).unwrap_or_default()
 }
 
 /// Sends one CONNECT. Returns the client and the reason code.
@@ -452,4 +456,76 @@ fn a_broadcast_for_slow_readers_is_in_memory_once() {
             assert!(device.recv_publish().await.payload() == firmware);
         }
     });
+}
+
+#[test]
+fn a_client_returns_although_its_group_answers_only_after_seconds() {
+    let cluster = start(3, |_, launch| sparse(launch, 1));
+    let (near, [first, second]) = near_and_far(&cluster);
+    block_on(async {
+        let (client, _) = try_once(cluster.mqtt(first), durable(V5, "device")).await;
+        client.leave().await;
+        let mut other = Client::dial(cluster.mqtt(second), V5).await;
+        // Only time makes the first connection older than the contest.
+        other.expect_silence(Duration::from_secs(1)).await;
+        cluster.nodes[near].pause();
+        other.send(durable(V5, "device")).await;
+        other.expect_silence(Duration::from_millis(2_500)).await;
+        cluster.nodes[near].resume();
+        assert_eq!(other.recv_kind(2).await.reason(), 0);
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_gets_jobs_while_a_replica_is_copied_to_its_node() {
+    let twice = |launch| sparse(launch, 1).env("FLOTTE_CLUSTER__REPLICATION_FACTOR", 2);
+    let first = twice(Launch::new("first")).start();
+    let joining = |name| {
+        twice(Launch::new(name))
+            .arg("--join")
+            .arg(first.cluster().to_string())
+    };
+    let second = joining("second").start();
+    until_blocking(START_LIMIT, "two replicas", || {
+        (applied(&second) > 0.0).then_some(())
+    });
+    let quality = Quality {
+        delay: Duration::ZERO,
+        stalls_per_cent: 100,
+        stall_ms: 20..=20,
+    };
+    let address = free_address();
+    let link = SlowLink::start(address, quality, 1).await;
+    let third = joining("third")
+        .bind("cluster", address)
+        .arg("--cluster-advertise");
+    let third = third.arg(link.address().to_string()).start();
+    wait_node_ready(&third);
+
+    let (mut backend, _) = try_once(first.mqtt(), connect("backend")).await;
+    let (mut absent, _) = try_once(first.mqtt(), durable(V5, "absent")).await;
+    absent.subscribe("ballast", 1).await;
+    absent.leave().await;
+    let (mut worker, _) = try_once(third.mqtt(), durable(V5, "worker")).await;
+    worker.subscribe("$share/workers/jobs", 1).await;
+    for _ in 0..160 {
+        backend
+            .publish(publish("ballast").qos1(1).payload(&*noise(64 << 10, 1)))
+            .await;
+    }
+    let copied = applied(&first);
+    let (said, code) = ctl(
+        first.admin(),
+        &["reshape", "--replication-factor", "3", "--yes"],
+    );
+    assert_eq!(code, Some(0), "{said}");
+    until_blocking(START_LIMIT, "the empty replica", || {
+        admin::metric(third.admin(), APPLIED)
+    });
+    publish_numbers(&mut backend, "jobs", 0..3).await;
+    assert_eq!(numbers(&take(&mut worker, 3).await), [0, 1, 2]);
+    assert!(
+        applied(&third) < copied,
+        "the jobs have waited for the copy"
+    );
 }

@@ -437,6 +437,8 @@ fn groups_without_a_replica_start_empty_and_other_survivors_need_force() {
     nodes.remove(2).kill9();
     wait_refused(&nodes[0], "the best survivor");
     assert_refused(&nodes[0], &["--yes"], "the best survivor");
+    let said = run(&nodes[0], &["--dry-run", "--force"], "", 0);
+    assert!(said.contains("on their device topics"), "{said}");
     let plan = recover(&nodes[0], &["--force"]);
     assert_eq!(list(&plan["survivors"]).len(), 2, "{plan:#}");
     assert_stops(&mut nodes[1]);

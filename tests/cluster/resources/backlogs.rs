@@ -162,6 +162,7 @@ fn abandoned_sessions_stay_within_the_limit_wherever_their_publisher_is() {
     block_on(async {
         let limited = |launch| {
             steady(launch)
+                .env("FLOTTE_SESSION__BACKLOG_DISK", "1 MiB")
                 .env("FLOTTE_SESSION__BACKLOG_MEMORY", "4 MiB")
                 .spawn()
         };

@@ -30,7 +30,7 @@ const READING_BYTES: usize = 20 << 10;
 struct Plan {
     /// The binary that founds the cluster, if it is not the one under test.
     founder: Option<PathBuf>,
-    /// Three founders, and the node that joins. The second one heals, which needs room for its old and its new data.
+    /// Three founders, and the node that joins.
     volumes_mib: [u32; 4],
     devices: u64,
     /// Each node stops after each step. Otherwise they take turns.
@@ -41,7 +41,7 @@ struct Plan {
 fn a_full_cluster_keeps_serving_through_its_life() {
     live(&Plan {
         founder: None,
-        volumes_mib: [400, 560, 320, 400],
+        volumes_mib: [400, 320, 400, 400],
         devices: 40,
         stops_all: false,
     });
@@ -54,7 +54,7 @@ fn a_full_cluster_of_the_last_release_keeps_serving_through_its_life() {
     if let Some(old) = last.binary_or_skip() {
         live(&Plan {
             founder: Some(old),
-            volumes_mib: [640, 800, 512, 600],
+            volumes_mib: [640, 512, 640, 600],
             devices: 500,
             stops_all: true,
         });
@@ -253,7 +253,7 @@ impl Fleet {
     }
 }
 
-/// One node has a flipped bit in a chunk, and another one loses its journal. That one heals beside its old data.
+/// One node has a flipped bit in a chunk, and another one loses its journal. That one heals by itself.
 fn damage(nodes: &mut [Broker]) {
     let chunks = disk::named(&nodes[0].data_dir().join("snapshots/chunks"), ".chunk");
     chunks

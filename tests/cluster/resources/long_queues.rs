@@ -220,6 +220,21 @@ fn a_chunk_that_was_lost_before_a_node_joined_is_no_damage_at_that_node() {
 }
 
 #[test]
+fn a_new_node_does_not_make_a_lost_chunk_again_from_the_log() {
+    let first = small(Launch::new("first")).start();
+    fill(&first, 0..COUNT);
+    wait_snapshot(&first);
+    disk::flip(&chunks(&first)[3], 1_000);
+    until_blocking(PATIENCE, "the verdict", || {
+        ctl(first.admin(), &["doctor"]);
+        first.logged("its queued messages are lost").then_some(())
+    });
+    let joining = small(Launch::new("second")).arg("--join");
+    let second = joining.arg(first.cluster().to_string()).start();
+    second.wait_logged("its queued messages are lost");
+}
+
+#[test]
 fn a_recovery_keeps_the_chunks_and_a_new_node_copies_them() {
     let mut cluster = Cluster::start_with(small);
     fill(&cluster.nodes[0], 0..COUNT);

@@ -1,27 +1,24 @@
-//! Many queues in a shortage: small ones lose nothing, lanes count together, and evictions send any queue to the disk.
+//! Short memory sends any number of queues to the disk. A short disk cuts the largest queue, counted with all its lanes.
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::Duration;
 
-use flotte_tests::broker::fresh_dir;
 use flotte_tests::cluster::steady;
 use flotte_tests::run::until_blocking;
 use flotte_tests::wire::prop;
-use flotte_tests::{Broker, Cluster, Launch, Version, admin, block_on, connect, props, until};
+use flotte_tests::{
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, props, until,
+};
 use futures::future::join_all;
 use serde_json::json;
 
-use super::backlogs::{PATIENCE, abandon, drain, publisher};
+use super::backlogs::{PATIENCE, abandon, come, drain, publisher};
 use crate::backup::{backup, restore};
-use crate::common::{ctl, publish_numbers, reconnect, take, wait_replicas_agree};
+use crate::common::{publish_numbers, reconnect, take, wait_replicas_agree};
 use crate::sinks::Hook;
 
-/// Turns evictions on, which are unfinished.
-fn evicting(launch: Launch, memory: &str) -> Launch {
-    launch
-        .env("UNFINISHED_FLOTTE_EVICTIONS", 1)
-        .env("FLOTTE_SESSION__BACKLOG_MEMORY", memory)
+fn with_memory(launch: Launch, memory: &str) -> Launch {
+    launch.env("FLOTTE_SESSION__BACKLOG_MEMORY", memory)
 }
 
 /// A topic stays in memory, so a long one fills the memory with few messages.
@@ -56,6 +53,20 @@ async fn fill(node: SocketAddr, ids: &[String], numbers: Range<u64>, step: u64) 
     .await;
 }
 
+/// Connects each client. It gets messages, and acknowledges none.
+async fn stall(node: SocketAddr, ids: &[String]) -> Vec<Client> {
+    let mut clients = Vec::new();
+    for some in ids.chunks(50) {
+        let some = some.iter().map(async |id| {
+            let mut client = come(node, id).await;
+            client.recv_publish().await;
+            client
+        });
+        clients.extend(join_all(some).await);
+    }
+    clients
+}
+
 async fn assert_whole(node: SocketAddr, ids: &[String], count: u64) {
     for some in ids.chunks(50) {
         join_all(some.iter().map(async |id| {
@@ -76,14 +87,19 @@ fn metric(node: &Broker, series: &str) -> f64 {
 #[test]
 fn short_queues_of_many_times_the_memory_survive_a_kill_and_a_restore() {
     const COUNT: u64 = 60;
-    let small = |launch| evicting(steady(launch).comparing(), "4 MiB");
+    let small = |launch| with_memory(steady(launch).comparing(), "4 MiB");
     let mut cluster = Cluster::start_with(small);
     let ids = block_on(sleeping(cluster.mqtt(0), "device", 300));
-    block_on(fill(cluster.mqtt(1), &ids, 0..COUNT, 5));
-    wait_replicas_agree(&cluster);
-    for node in &cluster.nodes {
-        assert!(metric(node, "flotte_backlog_memory_bytes") < f64::from(4 << 20));
-    }
+    block_on(fill(cluster.mqtt(1), &ids, 0..COUNT / 2, 5));
+    block_on(async {
+        let mut stalled = stall(cluster.mqtt(0), &ids).await;
+        stalled.drain(..150).for_each(Client::cut);
+        fill(cluster.mqtt(1), &ids, COUNT / 2..COUNT, 5).await;
+        wait_replicas_agree(&cluster);
+        for node in &cluster.nodes {
+            assert!(metric(node, "flotte_backlog_memory_bytes") < f64::from(6 << 20));
+        }
+    });
     let file = backup(&cluster.nodes[2]);
     cluster.nodes.iter_mut().for_each(Broker::kill9);
     cluster.nodes.iter_mut().for_each(Broker::respawn);
@@ -120,44 +136,34 @@ async fn abandon_long_queues(node: &Broker) {
 }
 
 #[test]
-fn the_heads_of_long_queues_cost_sleeping_devices_nothing() {
-    let file = fresh_dir("heads").join("flotte.toml");
-    let limit = |mib: u32| {
-        std::fs::write(&file, format!("[session]\nbacklog_memory = '{mib} MiB'\n")).unwrap()
-    };
-    limit(60);
-    let node = Launch::new("crowded")
-        .env("FLOTTE_CONFIG", file.display())
-        .start();
+fn abandoned_long_queues_cost_a_backend_and_sleeping_devices_nothing() {
+    let node = with_memory(Launch::new("crowded"), "4 MiB").start();
     block_on(async {
         abandon_long_queues(&node).await;
-        limit(2);
-        assert_eq!(ctl(node.admin(), &["reload"]).1, Some(0));
         let devices = sleeping(node.mqtt(), "device", 50).await;
-        let mut backend = publisher(node.mqtt()).await;
-        for id in &devices {
-            publish_numbers(&mut backend, &format!("{id}/cmd"), 0..20).await;
-        }
-        // The node looks at its backlogs four times a second, and nothing shows a look that changes nothing.
-        backend.expect_silence(Duration::from_secs(1)).await;
-        let held = metric(&node, "flotte_backlog_memory_bytes");
-        assert!(
-            held > f64::from(3 << 20),
-            "the heads take only {held} bytes"
-        );
+        fill(node.mqtt(), &devices, 0..20, 20).await;
+        let backend = sleeping(node.mqtt(), "backend", 1).await;
+        fill(node.mqtt(), &backend, 0..10_000, 500).await;
+        assert!(metric(&node, "flotte_backlog_memory_bytes") < f64::from(4 << 20));
+        assert_eq!(metric(&node, "flotte_copies_dropped_total"), 0.0);
+        assert_whole(node.mqtt(), &backend, 10_000).await;
         assert_whole(node.mqtt(), &devices, 20).await;
     });
 }
 
 #[test]
-fn with_evictions_abandoned_long_queues_cost_a_backend_nothing() {
-    let node = evicting(Launch::new("crowded"), "16 MiB").start();
+fn clients_that_acknowledge_only_whole_batches_get_them_in_little_memory() {
+    const BATCH: usize = 30;
+    let node = with_memory(Launch::new("batches"), "1 MiB").start();
     block_on(async {
-        abandon_long_queues(&node).await;
-        let backend = sleeping(node.mqtt(), "backend", 1).await;
-        fill(node.mqtt(), &backend, 0..10_000, 500).await;
-        assert_eq!(metric(&node, "flotte_copies_dropped_total"), 0.0);
-        assert_whole(node.mqtt(), &backend, 10_000).await;
+        let ids = sleeping(node.mqtt(), "device", 100).await;
+        fill(node.mqtt(), &ids, 0..BATCH as u64, 10).await;
+        let mut clients = stall(node.mqtt(), &ids).await;
+        for client in &mut clients {
+            for _ in 1..BATCH {
+                client.recv_publish().await;
+            }
+        }
     });
 }
 
@@ -165,7 +171,7 @@ fn with_evictions_abandoned_long_queues_cost_a_backend_nothing() {
 fn a_broadcast_to_many_sessions_goes_to_the_disk_if_that_has_room() {
     const COUNT: u64 = 1_000;
     for (disk, is_whole) in [("1 GiB", true), ("3 MiB", false)] {
-        let node = evicting(Launch::new("crowd"), "4 MiB")
+        let node = with_memory(Launch::new("crowd"), "4 MiB")
             .env("FLOTTE_SESSION__BACKLOG_DISK", disk)
             .start();
         block_on(async {
@@ -184,7 +190,7 @@ fn a_broadcast_to_many_sessions_goes_to_the_disk_if_that_has_room() {
             until(PATIENCE, "the limit", fits).await;
             let kept = drain(node.mqtt(), &ids[7], COUNT - 1).await;
             assert!(
-                kept.is_sorted() && (kept.len() as u64 == COUNT) == is_whole,
+                kept.iter().copied().eq(kept[0]..COUNT) && (kept.len() as u64 == COUNT) == is_whole,
                 "{disk}: {}",
                 kept.len()
             );

@@ -12,7 +12,7 @@ use flotte_tests::{
 };
 
 use super::backlogs::{PATIENCE, abandon, come, drain, publisher};
-use crate::common::{ctl, durable, numbers, publish_numbers, take};
+use crate::common::{ctl, durable, numbers, publish_numbers, reconnect, take};
 
 const BUSY: u8 = 0x89;
 const UNAVAILABLE: u8 = 0x88;
@@ -291,7 +291,7 @@ fn a_forgotten_session_does_not_fill_a_disk_that_other_files_share() {
 #[test]
 fn abandoned_sessions_cost_a_connected_client_on_their_topic_nothing() {
     const COUNT: u64 = 1_500;
-    let node = Launch::new("crowd")
+    let node = no_chunks(Launch::new("crowd"))
         .env("FLOTTE_SESSION__BACKLOG_MEMORY", "4 MiB")
         .start();
     block_on(async {
@@ -462,7 +462,7 @@ fn a_small_node_that_joins_gets_no_replica_that_it_cannot_hold() {
 fn a_repair_takes_no_node_above_its_limit_but_a_removal_does() {
     const COUNT: u64 = 800;
     let with_limit = |launch, limit| {
-        steady(launch)
+        steady(no_chunks(launch))
             .env("FLOTTE_CLUSTER__SESSION_GROUPS", 1)
             .env("FLOTTE_CLUSTER__REPLACE_AFTER_S", 1)
             .env("FLOTTE_SESSION__BACKLOG_MEMORY", limit)
@@ -490,5 +490,38 @@ fn a_repair_takes_no_node_above_its_limit_but_a_removal_does() {
         until(PATIENCE, "the replica at the spare node", is_whole).await;
         let kept = drain(spare.mqtt(), "away", COUNT + 49).await;
         assert_eq!(kept.len() as u64, COUNT + 50);
+    });
+}
+
+#[test]
+fn wills_take_only_a_part_of_a_full_disk_and_the_others_wait() {
+    const COUNT: usize = 160;
+    let Some(volume) = Volume::mount(300) else {
+        skip!("nothing may be mounted here");
+    };
+    let node = Launch::new("full").data_dir(&volume.data()).start();
+    let metric = |series| admin::metric(node.admin(), series);
+    block_on(async {
+        abandon(node.mqtt(), "backend", "gone").await;
+        let mut devices = Vec::new();
+        for number in 0..COUNT {
+            let will = flotte_tests::will("gone", vec![b'x'; 60_000]).qos(1);
+            let hello = connect(format!("device-{number}")).will(will);
+            devices.push(reconnect(node.mqtt(), Version::V5, hello).await);
+        }
+        let mut watcher = publisher(node.mqtt()).await;
+        watcher.subscribe("gone", 0).await;
+        volume.occupy((metric("flotte_disk_free_bytes").unwrap() as u64 >> 20) - 32);
+        let is_full = async || (metric("flotte_disk_full")? == 1.0).then_some(());
+        until(PATIENCE, "the full disk", is_full).await;
+        for device in devices {
+            device.cut();
+            watcher.recv_publish().await;
+        }
+        assert!(metric("flotte_backlog_disk_bytes") < Some(5e6));
+        volume.free();
+        let has_space = async || admin::is_ready(node.admin()).then_some(());
+        until(PATIENCE, "the space", has_space).await;
+        take(&mut come(node.mqtt(), "backend").await, COUNT).await;
     });
 }

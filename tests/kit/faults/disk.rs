@@ -9,10 +9,16 @@ use crate::broker::{Broker, fresh_dir};
 
 /// Copies the data directory of a node at one moment, like a snapshot of its volume.
 pub fn snapshot(node: &Broker) -> PathBuf {
-    let target = fresh_dir("copy");
     node.is_started().then(|| node.pause());
-    copy(node.data_dir(), &target);
+    let target = copy_of(node.data_dir());
     node.is_started().then(|| node.resume());
+    target
+}
+
+/// Copies a directory that nobody changes.
+pub fn copy_of(dir: &Path) -> PathBuf {
+    let target = fresh_dir("copy");
+    copy(dir, &target);
     target
 }
 

@@ -277,7 +277,12 @@ fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
     let budget = pressures.iter().find_map(|budget| budget.tight);
     // Another node may cut the queue before its notice arrives.
     let is_unlimited = messages_max(queue).is_none() && own == BacklogLimit::Messages;
-    let budget = budget.or(is_unlimited.then_some(BacklogLimit::Memory));
+    let likely = if queue.is_on_disk {
+        BacklogLimit::Disk
+    } else {
+        BacklogLimit::Memory
+    };
+    let budget = budget.or(is_unlimited.then_some(likely));
     budget.filter(|_| fill < 0.9).unwrap_or(own)
 }
 

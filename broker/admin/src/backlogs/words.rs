@@ -165,7 +165,8 @@ fn remedy(one: &Urgent) -> String {
 /// Unless its key is set, the limit of all backlogs follows from what is free.
 fn more_budget(limit: BacklogLimit) -> String {
     let resource = match limit {
-        BacklogLimit::Disk => "disk space",
+        // The memory limits how many chunks a node can list.
+        BacklogLimit::Disk => "disk space, or more memory if most of its disk is free",
         _ => "memory",
     };
     format!(

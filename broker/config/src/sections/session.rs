@@ -32,16 +32,17 @@ section! {
         /// and `?` one character. The first table whose patterns all match decides. What it leaves out comes from this section.
         queue: Vec<QueueRule> = Vec::new(), reload Value;
         /// A durable queue with this many unsent messages, or twice as many KiB, keeps them on disk instead of in memory. If memory
-        /// is short, that begins at 2,048. 0 means never. The value at the leader of a session group counts.
+        /// is short, any queue does that. 0 means never. The value at the leader of a session group counts.
         queue_spill_messages: u32 = 16_384, in 0..=100_000_000, reload Value;
         /// While durable queues take more memory than this on a node, it stores further payloads in files. Unset: 128 MiB. At
         /// most a quarter of `backlog_memory` counts, or about a tenth of `limits.memory_high_water` if that key is unset.
         queue_memory: Option<Size> = None, in 0..=1_099_511_627_776;
-        /// The maximum memory of all durable queues on a node. Beyond it, the largest queues count as full, and their `overflow`
-        /// applies. Unset: whatever keeps the node below 7/8 of `limits.memory_high_water`.
+        /// The maximum memory of all durable queues on a node. As they near it, they go to the disk. If that is not
+        /// possible, the largest count as full. Unset: whatever keeps the node below 7/8 of `limits.memory_high_water`.
         backlog_memory: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
-        /// Like `backlog_memory`, for the size of all queued messages on a node. Those that long queues keep on disk count half.
-        /// The volume needs five times this size. Unset: about a fifth of the space that other files leave on the volume.
+        /// The maximum size of all queued messages on a node; those on disk count half. Beyond it, the largest queues count as
+        /// full, and their `overflow` applies. The volume needs five times this size.
+        /// Unset: about a fifth of the space that other files leave on the volume.
         backlog_disk: Option<Size> = None, in 1_048_576..=1_125_899_906_842_624, reload Value;
         /// Whether QoS 0 messages are queued for an offline client.
         queue_qos0: bool = false;

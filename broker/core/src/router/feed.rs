@@ -19,6 +19,8 @@ use crate::session::{Durable, Output, Session, Wake, now_ms};
 const BLOCKED_MAX: Duration = Duration::from_secs(5);
 /// The next connection gets this many times as long, because the message may be a slow job that begins again.
 const REPEATED_CHECKS: u32 = 120;
+/// How long a client waits for held messages until its node asks for them. Repeats come ever more rarely.
+const ASK_EVERY: Duration = Duration::from_millis(200);
 
 impl Router {
     /// Creates the watcher that feeds `session` whenever its durable queue changes.
@@ -60,7 +62,12 @@ impl Router {
         self.take_jobs(session, &mut output);
         stored.settle(output.take_settled());
         let blocked = blocked_at(stored, &output);
+        let is_held_back = held_back_at(stored, &output).is_some();
         drop(output);
+        if is_held_back && !stored.is_asking.swap(true, Ordering::AcqRel) {
+            let session = Arc::downgrade(session);
+            self.spawn(|_| ask_for_more(session));
+        }
         if let Some(blocked) = blocked
             && !stored.is_block_watched.swap(true, Ordering::AcqRel)
         {
@@ -148,6 +155,35 @@ async fn watch_block(router: Arc<Router>, session: Weak<Session>, (open, next): 
                 signal.raise(Wake::UNACKNOWLEDGED);
             }
             return;
+        }
+    }
+}
+
+/// The sequence of the next message, if the client could take it, but the queue holds it back.
+fn held_back_at(stored: &Durable, output: &Output) -> Option<u64> {
+    (stored.session().is_held_back() && output.awaits_stored()).then(|| output.next_stored())
+}
+
+/// While its memory is short, a group loads more only after an acknowledgement. But the client may wait for a whole batch.
+async fn ask_for_more(session: Weak<Session>) {
+    let (mut last, mut asked) = (None, 0);
+    loop {
+        tokio::time::sleep(ASK_EVERY * (1 + asked / 32)).await;
+        let Some(session) = session.upgrade() else {
+            return;
+        };
+        let Some(stored) = session.stored() else {
+            return;
+        };
+        let output = session.output().lock();
+        let Some(next) = held_back_at(stored, &output) else {
+            return stored.is_asking.store(false, Ordering::Release);
+        };
+        if last.replace(next) == Some(next) {
+            stored.session().ask_for(next);
+            asked += 1;
+        } else {
+            asked = 0;
         }
     }
 }

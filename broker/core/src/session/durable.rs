@@ -30,6 +30,8 @@ pub struct Durable {
     caught_up: Mutex<(u64, u64)>,
     /// A task checks whether an open message blocks the queue.
     pub(crate) is_block_watched: AtomicBool,
+    /// A task asks for the messages that the queue holds back.
+    pub(crate) is_asking: AtomicBool,
     /// The window of the previous connection bounds it.
     pub(crate) unstored_repeats: Mutex<Vec<TopicName>>,
     /// The packet ids of each shared subscription.
@@ -53,6 +55,7 @@ impl Durable {
             overflows_seen: AtomicU64::new(0),
             caught_up: Mutex::default(),
             is_block_watched: AtomicBool::new(false),
+            is_asking: AtomicBool::new(false),
             unstored_repeats: Mutex::default(),
             id_blocks: Mutex::default(),
             sent_end: OnceLock::new(),

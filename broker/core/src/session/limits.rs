@@ -83,7 +83,6 @@ pub fn backlog_config(config: &Config) -> BacklogConfig {
     };
     BacklogConfig {
         spill_copies: session.queue_spill_messages,
-        evicts: std::env::var_os("UNFINISHED_FLOTTE_EVICTIONS").is_some(),
         rules: iter::once(bridges).chain(rules).chain([others]).collect(),
         limits: SetLimits {
             memory_bytes: session.backlog_memory.map(Size::value),

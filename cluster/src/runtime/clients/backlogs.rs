@@ -71,9 +71,14 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     let mut asked: BTreeMap<GroupId, Asked> = BTreeMap::new();
     let (mut accepted, mut measure) = ((0, Instant::now()), Measure::Whole);
     node.backlogs.unsettle();
+    let mut caught_up = incarnation.caught_up.subscribe();
     loop {
-        look.tick().await;
-        let caught_up = incarnation.caught_up.borrow().clone();
+        // Until a replica is measured as settled, new messages count as loaded, and raise the limits.
+        tokio::select! {
+            _ = look.tick() => {}
+            Ok(()) = caught_up.changed() => {}
+        }
+        let caught_up = caught_up.borrow_and_update().clone();
         let held = node.measure_backlogs(&caught_up);
         give_up_outgrown(&node, &incarnation, held);
         let (limits, level) = (node.backlogs.limits(), node.meta.read().feature_level());
@@ -88,9 +93,7 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
             } else {
                 BTreeMap::new()
             };
-        if node.backlogs.paging_level(level) >= FeatureLevel::PACKS
-            && node.backlogs.spill_rule().chunk_copies > 0
-        {
+        if level >= FeatureLevel::PACKS && node.backlogs.spill_rule().chunk_copies > 0 {
             for group in caught_up
                 .into_iter()
                 .filter(|id| node.backlogs.is_settled(*id))

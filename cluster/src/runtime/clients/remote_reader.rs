@@ -120,18 +120,19 @@ impl RemoteReader {
         Ok(self.begin().await?.end)
     }
 
-    /// Returns the fetched copies from sequence `from` on. If there are none, fetches more and then notifies the connection.
-    pub fn page(self: &Arc<Self>, from: u64) -> Vec<QueuedCopy> {
+    /// Returns the fetched copies from sequence `from` on. If there are none, fetches more and then notifies the connection. Also
+    /// tells whether there are none because the queue holds them back.
+    pub fn page(self: &Arc<Self>, from: u64) -> (Vec<QueuedCopy>, bool) {
         let mut reading = self.reading.lock();
         if reading.poll_fetch(from, self.notifications()) {
             self.incarnation.tasks.spawn(Arc::clone(self).read(from));
         }
-        reading.copies().to_vec()
+        (reading.copies().to_vec(), reading.is_held_back())
     }
 
     /// Tells whether the queue is known to be empty from sequence `from` on.
     pub fn is_empty_from(self: &Arc<Self>, from: u64) -> bool {
-        let is_empty = self.page(from).is_empty();
+        let is_empty = self.page(from).0.is_empty();
         is_empty && self.reading.lock().has_ended(self.notifications())
     }
 

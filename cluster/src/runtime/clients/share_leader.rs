@@ -128,6 +128,7 @@ impl GroupLeader {
                     enqueue: command,
                     since: Instant::now(),
                     progress: None,
+                    disk_space: None,
                     done: Box::new(done),
                 },
             );

@@ -1,5 +1,6 @@
 //! Sends messages to the session groups. A small message is a single command. A large message is sent in parts, followed by its
-//! command. Later messages from the same publisher to the same group wait here behind it.
+//! command. Later messages from the same publisher to the same group wait here behind it. They also wait behind a message for
+//! which the group has no disk space yet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -47,10 +48,12 @@ pub struct Message {
     /// Called once a majority of the group has the message on stable storage, unless it is lazy. Never called if this
     /// incarnation ends first.
     pub done: Box<dyn FnOnce(EnqueueReply) + Send>,
+    /// Set if the disks of the group are full. It resolves when they have space.
+    pub disk_space: Option<BoxFuture<'static, ()>>,
 }
 
 impl Message {
-    fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let message = self.enqueue.message.as_ref();
         message.map_or(0, |message| {
             message.properties.len() + message.payload.len()
@@ -59,6 +62,11 @@ impl Message {
 
     fn is_large(&self) -> bool {
         self.bytes() > PART_BYTES
+    }
+
+    /// Tells whether the message holds up the later ones of its publisher.
+    fn is_slow(&self) -> bool {
+        self.is_large() || self.disk_space.is_some()
     }
 
     /// A will has a key, and is never given up.
@@ -109,7 +117,7 @@ pub struct Enqueuer {
 
 #[derive(Default)]
 struct Lines {
-    /// One queue per group and publisher. It exists only while a large message is being sent.
+    /// One queue per group and publisher. It exists only while a slow message is on its way.
     all: BTreeMap<Way, VecDeque<Message>>,
     /// Totals over all messages that are queued or being sent in parts.
     messages: usize,
@@ -185,13 +193,13 @@ impl Enqueuer {
                 return None;
             }
         }
-        let is_large = message.is_large();
-        if !is_large && lines.all.is_empty() {
+        let is_slow = message.is_slow();
+        if !is_slow && lines.all.is_empty() {
             drop(lines);
             return self.enqueue_now(group, message).then_some(SizeClass::Main);
         }
         let way = (group, message.enqueue.publisher.clone());
-        if !is_large && !lines.all.contains_key(&way) {
+        if !is_slow && !lines.all.contains_key(&way) {
             drop(lines);
             return self.enqueue_now(group, message).then_some(SizeClass::Main);
         }
@@ -220,6 +228,7 @@ impl Enqueuer {
                 done: Box::new(move |_| {
                     let _ = done.send(());
                 }),
+                disk_space: None,
             };
             self.enqueue(group, message);
             let committed = self.tasks.end.run_until_cancelled(committed).await;
@@ -325,22 +334,30 @@ impl Enqueuer {
 
     /// Sends the messages of one queue until it is empty.
     async fn run_queue(self: Arc<Self>, way: Way) {
-        while let Some(large) = self.next_large(&way) {
-            let bytes = large.bytes();
-            // An error means that this incarnation has ended.
-            let _ = self.enqueue_in_parts(&way, large).await;
+        while let Some(mut slow) = self.next_slow(&way) {
+            let bytes = slow.bytes();
+            if let Some(disk_space) = slow.disk_space.take() {
+                disk_space.await;
+            }
+            if slow.is_large() {
+                // An error means that this incarnation has ended.
+                let _ = self.enqueue_in_parts(&way, slow).await;
+            } else {
+                slow.age();
+                self.enqueue_now(way.0, slow);
+            }
             self.lines.lock().forget(bytes);
             self.capacity.wake();
         }
         self.capacity.wake();
     }
 
-    /// Takes the next large message. Proposes the small messages before it under the lock, so that nothing overtakes them.
-    fn next_large(&self, way: &Way) -> Option<Message> {
+    /// Takes the next slow message. Proposes the messages before it under the lock, so that nothing overtakes them.
+    fn next_slow(&self, way: &Way) -> Option<Message> {
         let mut lines = self.lines.lock();
         loop {
             let mut next = lines.pop(way)?;
-            if next.is_large() {
+            if next.is_slow() {
                 return Some(next);
             }
             lines.forget(next.bytes());
@@ -456,6 +473,7 @@ mod tests {
                 since: Instant::now(),
                 progress,
                 done: Box::new(|reply| _ = done.send(reply)),
+                disk_space: None,
             };
             enqueuer.enqueue(group, message);
             committed.await.unwrap();

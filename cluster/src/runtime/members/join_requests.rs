@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use flotte_cluster_base::id::NodeId;
-use flotte_cluster_net::{MEMBERS_MAX, check};
+use flotte_cluster_net::{DiskVerdict, MEMBERS_MAX, check};
 use flotte_cluster_state::meta::MetaState;
 use flotte_proto::{Hello, Join, Member, ProbeResponse, RefusedReply, meta_command, probe_request};
 use tracing::{info, warn};
@@ -104,7 +104,9 @@ impl Membership {
             };
             if let Err(why) = check(&self.node.identity.hello(), hello) {
                 self.discovery.complain(format!("at {address}: {why}"));
-            } else if hello.cluster_id != 0 && self.node.network.disk_copy(hello).await.is_none() {
+            } else if hello.cluster_id != 0
+                && self.node.network.disk_verdict(hello).await == DiskVerdict::Own
+            {
                 self.node
                     .network
                     .set_peer(NodeId(hello.node_id), &address, hello.incarnation);

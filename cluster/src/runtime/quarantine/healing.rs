@@ -2,6 +2,7 @@
 //! It sets its data aside only when the meta leader confirms that each group has a majority without it. Until then it only probes.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,6 +24,16 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 /// A peer may first wait for the previous process of this node.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 const NO_LEADER: &str = "no leader confirms that the other nodes have all data";
+
+/// The folders that hold nearly all data.
+const BULK: [&str; 2] = ["journal", "snapshots"];
+
+/// Where the new data finds room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    BesideOld,
+    InsteadOfOld,
+}
 
 /// Waits until the data can be set aside, and does that. The next start then joins the cluster. `waits` gets the reasons for the
 /// wait. Fails with the quarantine if this node must not heal by itself.
@@ -51,7 +62,7 @@ pub async fn heal(
         return Err(StartError::Quarantined(quarantine));
     };
     let (lock, mut report) = (Lock::take(dir)?, quarantine.to_string());
-    let leader = loop {
+    let (leader, fit) = loop {
         let answers = prober.ask(&report).await;
         let mut copies = answers
             .iter()
@@ -61,8 +72,9 @@ pub async fn heal(
             cloned.write(dir).map_err(failed)?;
             return Err(StartError::Quarantined(cloned));
         }
-        match check_volume(config, quarantine.cause).and_then(|()| confirmation(answers)) {
-            Ok(leader) => break leader,
+        let fit = check_volume(config, quarantine.cause);
+        match fit.and_then(|fit| Ok((confirmation(answers)?, fit))) {
+            Ok(confirmed) => break confirmed,
             Err(obstacle) => {
                 report =
                     format!("{quarantine}; it does not replace its data yet, because {obstacle}")
@@ -76,6 +88,16 @@ pub async fn heal(
     };
     quarantine.write(dir).map_err(failed)?;
     let (store, old_data) = Store::renew(dir, lock, leader.hello.unwrap_or_default().cluster_id)?;
+    if fit == Fit::InsteadOfOld {
+        for name in BULK {
+            std::fs::remove_dir_all(old_data.join(name))
+                .or_else(ignore_absent)
+                .map_err(failed)?;
+        }
+        warn!(
+            "the volume has no room for new data beside the old, so the node has deleted its old journal and snapshots"
+        );
+    }
     let others = leader
         .members
         .into_iter()
@@ -103,8 +125,8 @@ fn confirmation(answers: Vec<ProbeResponse>) -> Result<ProbeResponse, String> {
     confirmed.ok_or_else(|| reason.unwrap_or_else(|| NO_LEADER.to_owned()))
 }
 
-/// The old data stays, so the new data must fit beside it. A disk that has failed twice needs an operator.
-fn check_volume(config: &Config, cause: Cause) -> Result<(), String> {
+/// The old data stays if the new data fits beside it. A disk that has failed twice needs an operator.
+fn check_volume(config: &Config, cause: Cause) -> Result<Fit, String> {
     let dir = &config.data_dir;
     if let Some(earlier) = Quarantine::earlier_damage(dir).filter(|_| cause == Cause::Damaged) {
         return Err(format!(
@@ -112,19 +134,28 @@ fn check_volume(config: &Config, cause: Cause) -> Result<(), String> {
             earlier.display()
         ));
     }
+    let [journal, snapshots] = BULK.map(|name| bytes_in(&dir.join(name)));
+    let old = journal + snapshots + bytes_in(&dir.join("snapshots/chunks"));
     // The content of the snapshots comes a second time as payload files.
-    let needed = bytes_in(&dir.join("journal"))
-        + 2 * bytes_in(&dir.join("snapshots"))
-        + bytes_in(&dir.join("snapshots/chunks"))
-        + config.disk.reserve_bytes;
-    let (free, _) = space(dir).map_err(|error| error.to_string())?;
-    if free < needed {
-        return Err(format!(
-            "new data needs {} MiB beside the old: enlarge or replace the volume",
+    let needed = old + snapshots + config.disk.reserve_bytes;
+    let (free, total) = space(dir).map_err(|error| error.to_string())?;
+    if free >= needed {
+        Ok(Fit::BesideOld)
+    } else if free + old >= needed.max(total / 2) {
+        // If other files take half of the volume, the node would be too small for its replicas even so.
+        Ok(Fit::InsteadOfOld)
+    } else {
+        Err(format!(
+            "new data needs {} MiB: enlarge or replace the volume",
             needed >> 20
-        ));
+        ))
     }
-    Ok(())
+}
+
+fn ignore_absent(error: io::Error) -> io::Result<()> {
+    (error.kind() == io::ErrorKind::NotFound)
+        .then_some(())
+        .ok_or(error)
 }
 
 fn bytes_in(folder: &Path) -> u64 {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_cluster_base::id::NodeId;
+use flotte_cluster_net::DiskVerdict;
 use flotte_cluster_steps::membership::needed_by;
 use flotte_cluster_store::quarantine::{Cause, Quarantine};
 use flotte_proto::{DiskCopy, Hello, Member, ProbeRequest, ProbeResponse};
@@ -65,7 +66,11 @@ pub async fn answer(
         answer.banned = false;
         return;
     }
-    answer.disk_copy = node.network.disk_copy(caller).await;
+    match node.network.disk_verdict(caller).await {
+        DiskVerdict::Own => {}
+        DiskVerdict::Pending(why) => return answer.refused = why,
+        DiskVerdict::Copy(copy) => answer.disk_copy = Some(copy),
+    }
     if request.quarantine.is_empty() {
         return;
     }

@@ -59,6 +59,7 @@ struct Runs {
     /// The progress of retained replays.
     replayed: Vec<Replayed>,
     intake: Option<IntakeReport>,
+    wants: Option<u64>,
     confirms: Vec<Confirm>,
 }
 
@@ -104,6 +105,11 @@ impl Acks {
         runs.replayed.extend(replayed);
     }
 
+    /// Records that a connection waits for the copies from this sequence number on.
+    pub fn handle_wanted(&mut self, key: QueueKey, from: u64) {
+        self.queues.entry(key).or_default().wants = Some(from);
+    }
+
     /// Records the outcome of a shared message.
     pub fn handle_shared(&mut self, key: QueueKey, number: u64, fate: Fate) {
         SettledRun::append(&mut self.queues.entry(key).or_default().runs, number, fate);
@@ -146,6 +152,7 @@ impl Acks {
                 replayed: one.replayed,
                 share: key.share,
                 intake: one.intake,
+                wants: one.wants,
             });
         }
         (!sessions.is_empty()).then_some((Settle { sessions }, waiting))

@@ -100,7 +100,10 @@ impl OpenAttempt {
         }
         if reply.conflict > 0 {
             self.open.displaces = reply.conflict;
-            self.arrived.handle_epoch(reply.conflict, now);
+            // A slow group may answer nothing within the contest.
+            let opened = now.checked_sub(Duration::from_millis(reply.conflict_age_ms));
+            self.arrived
+                .handle_epoch(reply.conflict, opened.or(self.arrived.at).unwrap_or(now));
             return match is_wanted() && reply.conflict <= self.arrived.displaces {
                 true => Order::Propose,
                 false => Order::Refuse(Refused::Overtaken),

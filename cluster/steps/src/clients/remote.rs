@@ -125,6 +125,10 @@ impl Reading {
         &self.copies
     }
 
+    pub fn is_held_back(&self) -> bool {
+        self.is_held_back && self.copies.is_empty()
+    }
+
     /// Tells whether the last fetch found the end of the queue, and no updates came since.
     pub fn has_ended(&self, notifications: u64) -> bool {
         self.dry_since == Some(notifications) && !self.is_held_back

@@ -12,12 +12,15 @@ const CHUNK_COPIES_MAX: u32 = 1_024;
 /// The memory for the head and the tail of a queue with chunks, while the cluster cannot evict them.
 pub const QUEUE_MEMORY_BYTES: u64 = 512 << 10;
 /// Parts of the memory limit. From the first on, a leader evicts queues with each entry. From the second on, any node asks for that,
-/// because a group may be idle, or its leader may have more memory. From the third on, loads wait.
+/// because a group may be idle, or its leader may have more memory.
 const EVICTING: f64 = 5.0 / 8.0;
 const ASKING: f64 = 6.0 / 8.0;
-const LOADING: f64 = 7.0 / 8.0;
-/// A broadcast may take all free disk space to free this part of the memory limit.
+/// Broadcasts are evicted from this part on. A replica derives the same from what a node asks for.
+const BROADCASTING: f64 = EVICTING * 1.4;
+/// They leave some memory unused then. So the disk must be able to hold as many of them as this part of the memory limit.
 const SPARE_PART: u64 = 4;
+/// Of what a group may hold, its readers divide this part. Its other queues go to the disk for them.
+const READERS_PART: u64 = 4;
 /// So many small chunks are joined, once all summaries take this part of the memory limit.
 const JOIN_FROM: u32 = 4;
 const JOINING_PART: u64 = 5;
@@ -73,17 +76,22 @@ pub struct GroupMemory {
 
 impl GroupMemory {
     /// The rule for the group's entries until the next measurement. Its sizes are absolute, so they hold in any burst.
-    /// `pinned_bytes` are those of the group now: a search for more than it can evict would be repeated by each entry.
-    pub fn pack_rule(self, pinned_bytes: u64) -> PackRule {
+    /// `now` is what the group holds: each entry would repeat a search for more than it can evict.
+    pub fn pack_rule(self, now: BacklogSum) -> PackRule {
         let Self { limits, held, .. } = self;
-        let free_bytes = limits.disk_bytes.saturating_sub(held.disk_bytes);
-        // A small group must not write many small packs for the sake of a large one.
-        let least = (self.limit(EVICTING) / 4 / self.groups.max(1) as u64)
-            .max(pinned_bytes + pinned_bytes / 16);
+        // A cut of chunks makes room for later ones. Otherwise the oldest broadcasts would stay on disk, and newer ones would be dropped.
+        let taken_bytes =
+            (held.disk_bytes).saturating_sub(BacklogSum::counted(held.chunks.file_bytes));
+        let free_bytes = limits.disk_bytes.saturating_sub(taken_bytes);
+        // A small group must not write many small packs, or starve its readers, for the sake of a large one.
+        let least = self.limit(EVICTING) / 4 / self.groups.max(1) as u64;
+        let readers_bytes = (self.share(EVICTING) / READERS_PART).max(least / 4 * 3);
+        let least = least.max(staying_bytes(now) + readers_bytes);
         let is_crowded = held.chunks.memory_bytes > limits.memory_bytes / JOINING_PART;
         PackRule {
             resident_bytes: self.share(EVICTING).max(least),
-            loading_bytes: self.share(LOADING),
+            readers_bytes,
+            broadcast_bytes: self.share(BROADCASTING),
             spare_percent: clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1)),
             join_from: JOIN_FROM * u32::from(is_crowded),
         }
@@ -92,7 +100,10 @@ impl GroupMemory {
     /// The resident bytes to which this node asks the group to shrink, if it must.
     pub fn asked_bytes(self) -> Option<u64> {
         let is_short = self.held.memory_bytes > self.limit(ASKING);
-        Some(self.share(EVICTING)).filter(|bytes| is_short && *bytes < self.own.resident_bytes)
+        let (own, bytes) = (self.own, self.share(EVICTING));
+        let can_shrink = own.resident_bytes > bytes.max(staying_bytes(own))
+            || own.deferred_bytes > 0 && own.resident_bytes > self.share(BROADCASTING);
+        (is_short && can_shrink).then_some(bytes)
     }
 
     /// The resident bytes of the group at which the node reaches a part of its limit. Free memory is divided equally, and an excess
@@ -112,6 +123,12 @@ impl GroupMemory {
         let summaries = self.held.chunks.memory_bytes.min(self.limits.memory_bytes);
         summaries + ((self.limits.memory_bytes - summaries) as f64 * part) as u64
     }
+}
+
+/// What the last eviction has left, and a margin.
+fn staying_bytes(held: BacklogSum) -> u64 {
+    let bytes = held.pinned_bytes + held.deferred_bytes;
+    bytes + bytes / 16
 }
 
 fn clamped(number: u64) -> u32 {
@@ -213,14 +230,20 @@ mod tests {
             own: sum(own),
             groups: 2,
         };
-        let allowed = |own, held, pinned| of(own, held).pack_rule(pinned).resident_bytes;
+        let allowed = |own, held, pinned_bytes| {
+            let now = BacklogSum {
+                pinned_bytes,
+                ..sum(own)
+            };
+            of(own, held).pack_rule(now).resident_bytes
+        };
         assert_eq!(
             [allowed(100, 3_000, 0), allowed(4_000, 10_000, 0)],
             [1_100, 2_000]
         );
         assert_eq!(
             [allowed(100, 10_000, 0), allowed(4_000, 10_000, 3_200)],
-            [625, 3_400]
+            [625, 3_900]
         );
         assert_eq!(
             [of(4_000, 5_500), of(4_000, 10_000)].map(GroupMemory::asked_bytes),

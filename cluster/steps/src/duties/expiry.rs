@@ -35,7 +35,7 @@ impl ExpirySweep {
         let (clients, next) = sessions.with_expired(self.from, now_ms);
         let mut shares = Vec::new();
         if next.is_none() {
-            shares.extend(sessions.shares().with_expired(now_ms).take(SHARES_MAX));
+            shares.extend(sessions.shares_with_expired(now_ms).take(SHARES_MAX));
         }
         self.from = next.unwrap_or(0);
         self.next_ms = now_ms + next.map_or(PAUSE_MS, |_| STEP_MS);

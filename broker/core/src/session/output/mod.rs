@@ -201,6 +201,11 @@ impl Output {
         self.outbound.stored_done_end()
     }
 
+    /// See [`Outbound::awaits_stored`].
+    pub fn awaits_stored(&self) -> bool {
+        self.outbound.awaits_stored()
+    }
+
     /// See [`Outbound::blocking_stored`].
     pub fn blocking_stored(&self, known_end: u64) -> Option<u64> {
         self.outbound.blocking_stored(known_end)

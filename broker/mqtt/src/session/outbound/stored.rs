@@ -70,6 +70,15 @@ impl Outbound {
         self.link.is_some() && self.stored.as_deref().is_some_and(is_short)
     }
 
+    /// Whether the next stored copy could be sent at once.
+    pub fn awaits_stored(&self) -> bool {
+        let is_drained = self
+            .stored
+            .as_ref()
+            .is_some_and(|stored| stored.waiting == 0);
+        is_drained && self.wants_stored() && self.window_allows()
+    }
+
     /// Makes acknowledgements return their stored copies, also if many are in flight.
     pub fn trace_stored(&mut self) {
         if let Some(stored) = &mut self.stored {

@@ -16,7 +16,7 @@ pub struct Backlog<'a> {
     pub is_shared: bool,
     /// This is one lane of a shared queue or of a sink.
     pub is_lane: bool,
-    /// Most of its messages take no memory.
+    /// Its messages go to the disk, so a shortage of memory takes none of them.
     pub is_on_disk: bool,
     /// The client or a member is connected.
     pub is_connected: bool,
@@ -54,6 +54,14 @@ pub struct EndedBacklog {
 }
 
 impl<'a> Backlog<'a> {
+    /// Returns these figures for a queue that evictions reach.
+    pub(super) fn evictable(self, queue: &Queue) -> Self {
+        Self {
+            is_on_disk: queue.broadcast_bytes() == 0,
+            ..self
+        }
+    }
+
     pub(super) fn of(name: &'a [u8], queue: &Queue, limits: &QueueLimits) -> Self {
         Self {
             name,
@@ -80,11 +88,18 @@ impl Sessions {
     /// The queues of the sessions in these slots.
     pub fn backlogs(&self, slots: Range<usize>) -> impl Iterator<Item = Backlog<'_>> {
         let all = slots.filter_map(|slot| self.all.get(slot as u32));
-        all.map(|session| Backlog {
-            is_connected: session.is_connected,
-            since: session.since,
-            is_lane: LaneId::fits(&session.client),
-            ..Backlog::of(&session.client, &session.queue, &session.limits)
+        all.map(|session| {
+            let backlog = Backlog {
+                is_connected: session.is_connected,
+                since: session.since,
+                is_lane: LaneId::fits(&session.client),
+                ..Backlog::of(&session.client, &session.queue, &session.limits)
+            };
+            if self.evicts() {
+                backlog.evictable(&session.queue)
+            } else {
+                backlog
+            }
         })
     }
 }

@@ -140,7 +140,9 @@ impl FrozenSessions {
         };
         let begun = session.begun.iter().filter(is_noted);
         let sent_end = match session.is_connected {
-            true => queue.window_end(&session.limits).min(queue.head_end()),
+            true => {
+                (queue.window_end(&session.limits).min(queue.head_end())).max(queue.fixed_end())
+            }
             false => queue.sent_end(),
         };
         let tail = Tail {

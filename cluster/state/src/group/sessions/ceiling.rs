@@ -3,7 +3,6 @@
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
-use std::iter::Sum;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
@@ -13,98 +12,13 @@ use flotte_cluster_sinks::LaneId;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::{Queue, is_broadcast};
-use super::{ChunkSum, Session, SessionNo, Sessions, Sums};
+use super::{BacklogSum, Session, SessionNo, Sessions, Sums};
 use crate::group::{QueueOwner, QueueRules};
 
 /// How long a stop lasts. Its node repeats it, so the stop of a dead node ends by itself.
 const STOP_MS: u64 = 5_000;
 /// The most copies that one command drops, because a replica does nothing else meanwhile.
 const TRIMMED_MAX: usize = 200_000;
-
-/// What the queues of some groups hold.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BacklogSum {
-    /// Those in memory.
-    pub copies: u64,
-    pub memory_bytes: u64,
-    /// The memory if all payloads were in files.
-    pub least_memory_bytes: u64,
-    /// An estimate of the memory without the chunks, which is the same at all replicas. Evictions go by it.
-    pub resident_bytes: u64,
-    /// The part of `resident_bytes` that cannot go to the disk, as far as the last eviction has found.
-    pub pinned_bytes: u64,
-    /// The size in a snapshot, plus what the chunks count.
-    pub disk_bytes: u64,
-    pub chunks: ChunkSum,
-    /// It rises by what each new copy would add to `disk_bytes` in a long queue. An installed snapshot resets it.
-    pub inflow_bytes: u64,
-    /// A backup is being restored.
-    pub is_restoring: bool,
-}
-
-impl BacklogSum {
-    /// The memory of a copy: its slot, and its share of the free slots of a queue.
-    pub const COPY_MEMORY_BYTES: u64 = 48;
-    /// The size of a copy in a snapshot.
-    pub const COPY_DISK_BYTES: u64 = 8;
-
-    /// What chunks of this size count against the disk limit. They are not copied into each snapshot, so they need less spare space.
-    pub fn counted(chunk_bytes: u64) -> u64 {
-        chunk_bytes / 2
-    }
-
-    /// The size in a snapshot. A summary takes less there than in memory.
-    pub fn snapshot_bytes(self) -> u64 {
-        (self.disk_bytes + self.chunks.exempt_bytes)
-            .saturating_sub(Self::counted(self.chunks.file_bytes))
-            + self.chunks.memory_bytes / 5
-    }
-
-    /// This sum, if all that can go to the disk were there. Only that memory is a reason to drop or refuse messages.
-    pub fn evicted(self) -> Self {
-        let evictable = self.resident_bytes.saturating_sub(self.pinned_bytes) as f64;
-        let of_copies = self.memory_bytes.saturating_sub(self.chunks.memory_bytes) as f64;
-        let freed = of_copies * evictable / self.resident_bytes.max(1) as f64;
-        Self {
-            memory_bytes: self.memory_bytes.saturating_sub(freed as u64),
-            resident_bytes: self.pinned_bytes,
-            ..self
-        }
-    }
-
-    /// How much larger this is than `before`.
-    pub fn beyond(self, before: Self) -> Self {
-        Self {
-            copies: self.copies.saturating_sub(before.copies),
-            memory_bytes: self.memory_bytes.saturating_sub(before.memory_bytes),
-            least_memory_bytes: self
-                .least_memory_bytes
-                .saturating_sub(before.least_memory_bytes),
-            resident_bytes: self.resident_bytes.saturating_sub(before.resident_bytes),
-            pinned_bytes: self.pinned_bytes.saturating_sub(before.pinned_bytes),
-            disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
-            chunks: self.chunks.zip(before.chunks, u64::saturating_sub),
-            inflow_bytes: self.inflow_bytes.saturating_sub(before.inflow_bytes),
-            ..self
-        }
-    }
-}
-
-impl Sum for BacklogSum {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::default(), |sum, one| Self {
-            copies: sum.copies + one.copies,
-            memory_bytes: sum.memory_bytes + one.memory_bytes,
-            least_memory_bytes: sum.least_memory_bytes + one.least_memory_bytes,
-            resident_bytes: sum.resident_bytes + one.resident_bytes,
-            pinned_bytes: sum.pinned_bytes + one.pinned_bytes,
-            disk_bytes: sum.disk_bytes + one.disk_bytes,
-            chunks: sum.chunks.zip(one.chunks, u64::saturating_add),
-            inflow_bytes: sum.inflow_bytes + one.inflow_bytes,
-            is_restoring: sum.is_restoring || one.is_restoring,
-        })
-    }
-}
 
 /// The sizes of the largest queues, in some [`Measure`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -230,6 +144,14 @@ impl Ceiling {
         }
     }
 
+    /// The ceiling for a queue that an eviction cannot empty.
+    pub(super) fn without_evictions(self) -> Self {
+        Self {
+            evicts: false,
+            ..self
+        }
+    }
+
     /// The ceiling for the lane with this name.
     pub(super) fn for_lane(mut self, name: &[u8], stops: &[StopRecord], now_ms: u64) -> Self {
         let stops = stops.iter().filter(|stop| now_ms < stop.until_ms);
@@ -263,18 +185,11 @@ impl Ceiling {
             })
         } else if holds(&|bounds| bounds.stops_for_disk(queue)) {
             true
-        } else if self.is_for_broadcast {
-            let stops = holds(&|bounds| bounds.stops_broadcast(queue));
-            // The oldest copy is on disk, so replacing it would save no memory.
-            if stops && queue.has_chunks() && overflow == Overflow::DropOld {
-                limits.set_overflow(Overflow::DropNew);
-            }
-            stops
         } else {
-            // The window of a reader stays in memory.
-            holds(&|bounds| bounds.stops_for_memory(queue, overflow))
-                && *is_connected
-                && !queue.is_paged()
+            // With chunks, the oldest copy is on disk, so replacing it would save no memory. Such a queue is only cut.
+            self.is_for_broadcast
+                && holds(&|bounds| bounds.stops_broadcast(queue))
+                && !(queue.has_chunks() && overflow == Overflow::DropOld)
         };
         if stops {
             limits.messages = limits.messages.min(queue.counted().copies.max(1) as u32);
@@ -346,6 +261,10 @@ impl Sessions {
             copies,
             resident_bytes,
             pinned_bytes: pinned_bytes.min(resident_bytes),
+            deferred_bytes: self
+                .paging
+                .deferred_bytes
+                .min(resident_bytes.saturating_sub(pinned_bytes)),
             memory_bytes: stored.memory + fixed,
             least_memory_bytes: stored.least_memory + fixed,
             disk_bytes: stored.disk
@@ -363,11 +282,15 @@ impl Sessions {
         self.counts.stored.resident + self.resident_copies() * BacklogSum::COPY_MEMORY_BYTES
     }
 
-    fn evicts(&self) -> bool {
+    pub(super) fn evicts(&self) -> bool {
         self.paging.rule.packs.is_some()
     }
 
-    fn resident_copies(&self) -> u64 {
+    pub(in crate::group) fn is_at_copies_max(&self) -> bool {
+        self.copies_max > 0 && self.resident_copies() >= self.copies_max
+    }
+
+    pub(super) fn resident_copies(&self) -> u64 {
         self.counts
             .queued()
             .saturating_sub(self.counts.stored.chunks.copies)
@@ -437,6 +360,9 @@ impl Sessions {
         }
         if let Some((packs, bytes)) = self.paging.rule.packs.as_mut().zip(asked.resident_bytes) {
             packs.resident_bytes = packs.resident_bytes.min(bytes);
+            packs.broadcast_bytes = packs
+                .broadcast_bytes
+                .min(bytes.saturating_add(bytes / 5 * 2));
         }
         self.stops
             .retain(|stop| stop.node_id != from.0 && now_ms < stop.until_ms);
@@ -454,7 +380,7 @@ impl Sessions {
     }
 
     /// Shrinks the queues that may drop old copies, the largest first. Expired copies go before others.
-    fn trim(&mut self, asked: &GiveWay, now_ms: u64) {
+    pub(super) fn trim(&mut self, asked: &GiveWay, now_ms: u64) {
         let mut cut = Cut {
             bytes: 0,
             measure: asked.measure(),
@@ -475,7 +401,7 @@ impl Sessions {
                     self.sums.subtract(Sums::of(session));
                     let (end, queue) = (session.protected_end(), &mut session.queue);
                     if evicts && cut.measure == Measure::Resident {
-                        queue.drop_broadcasts(&mut cut, end, &mut self.counts);
+                        queue.trim_broadcasts(&mut cut, end, &mut self.counts);
                     } else {
                         queue.trim(&mut cut, end, &mut self.counts);
                     }
@@ -563,7 +489,7 @@ impl Sessions {
         for queue in &queues {
             stored.chunks.queues += u64::from(queue.has_chunks());
             for chunk in queue.chunks() {
-                let one = ChunkSum::of(chunk, files.insert(chunk.file.id()));
+                let one = super::ChunkSum::of(chunk, files.insert(chunk.file.id()));
                 stored.chunks = stored.chunks.zip(one, u64::saturating_add);
             }
         }
@@ -589,7 +515,7 @@ impl Session {
             name: &self.client,
             lane_of: lane_of.flatten(),
             queue: &self.queue,
-            is_evictable: evicts && (!self.is_connected || self.queue.is_paged()),
+            is_evictable: evicts,
             yields: drops_old && self.queue.can_drop_from(self.protected_end()),
             is_connected: self.has_reader(),
         }

@@ -22,6 +22,8 @@ pub struct Sums {
     pub nearly_full: u64,
     /// Bytes in all queues. A message counts once for each queue that holds it.
     pub bytes: u64,
+    /// Sessions that have a reader, and more than a few messages.
+    pub readers: u64,
 }
 
 impl Sums {
@@ -35,6 +37,7 @@ impl Sums {
             },
             nearly_full: u64::from(is_nearly_full(queue, &session.limits)),
             bytes: queue.bytes(),
+            readers: u64::from(queue.needs_part() && session.has_reader()),
         }
     }
 
@@ -43,6 +46,7 @@ impl Sums {
         self.subscriptions += more.subscriptions;
         self.nearly_full += more.nearly_full;
         self.bytes += more.bytes;
+        self.readers += more.readers;
     }
 
     pub(super) fn subtract(&mut self, less: Sums) {
@@ -50,6 +54,7 @@ impl Sums {
         self.subscriptions -= less.subscriptions;
         self.nearly_full -= less.nearly_full;
         self.bytes -= less.bytes;
+        self.readers -= less.readers;
     }
 }
 

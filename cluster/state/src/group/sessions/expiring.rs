@@ -15,13 +15,14 @@ impl Sessions {
     /// Runs one step of the scan for clients that may have expired messages, or whose paging is due. Also returns the next `from`, or `None` at the end.
     pub fn with_expired(&self, from: usize, now_ms: u64) -> (Vec<Bytes>, Option<usize>) {
         let (mut clients, mut copies, mut id_bytes) = (Vec::new(), 0, 0);
+        let room = self.room(&mut None);
         for at in from..self.all.end() {
             if at - from >= STEP || copies >= COPIES_MAX || id_bytes >= ID_BYTES_MAX {
                 return (clients, Some(at));
             }
             if let Some(session) = self.all.get(at as u32)
                 && (!session.is_connected && session.queue.may_hold_expired(now_ms)
-                    || session.needs_round(self.paging.rule, now_ms))
+                    || session.needs_round(self.paging.rule, room, now_ms))
             {
                 copies += u64::from(session.queue.len());
                 id_bytes += session.client.len();
@@ -29,6 +30,11 @@ impl Sessions {
             }
         }
         (clients, None)
+    }
+
+    /// The same for all shared subscriptions, and for those that have assignments to catch up on.
+    pub fn shares_with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
+        self.shares.with_expired(self.room(&mut None), now_ms)
     }
 
     /// Removes expired messages that were never sent. If the client has reconnected, only the paging follows.

@@ -184,7 +184,7 @@ fn append(queue: &mut Queue, record: &BackupCopy, mut copy: QueueEntry, counts: 
         (Some(new), Some(Some(last))) if Arc::ptr_eq(new, last) => return,
         (Some(_), _) => drop(queue.push(copy, &UNLIMITED, false, FeatureLevel::FIRST, 0, counts)),
         // A queue never begins with a settled copy.
-        (None, None) if record.done => return,
+        (None, _) if record.done && queue.len() == 0 => return,
         (None, _) => {
             copy.stage = match record.done {
                 true => Stage::Done,
@@ -195,6 +195,6 @@ fn append(queue: &mut Queue, record: &BackupCopy, mut copy: QueueEntry, counts: 
         }
     }
     if is_sent {
-        queue.note_sent(queue.end());
+        queue.note_last_sent();
     }
 }

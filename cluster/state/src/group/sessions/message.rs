@@ -417,6 +417,12 @@ impl Stored {
         self.held_bytes().min(head + PAYLOAD_BYTES_MIN as u64)
     }
 
+    /// The same for a message that is not stored yet.
+    pub(super) fn resident_bytes_of(publication: &Publication) -> u64 {
+        let in_file = publication.payload.len().saturating_sub(PAYLOAD_BYTES_MIN);
+        Self::bytes_of(publication) - in_file as u64
+    }
+
     fn memory_bytes(&self) -> u64 {
         let apart = self.apart.as_deref().map_or(0, |apart| match apart {
             Apart::Held(payload) => size_of::<Apart>() + payload.len(),

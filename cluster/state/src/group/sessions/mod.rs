@@ -2,6 +2,7 @@
 //! knows whether a client is connected. It does not check permissions; that happens earlier.
 
 mod backlog;
+mod backlog_sum;
 mod capture;
 mod ceiling;
 mod counts;
@@ -32,9 +33,10 @@ mod watch;
 use std::sync::Arc;
 
 pub use backlog::{Backlog, EndedBacklog, Expiry};
+pub use backlog_sum::BacklogSum;
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};
-pub use ceiling::{BacklogSum, Ceiling, LaneSize, Largest, QueueSizes};
+pub use ceiling::{Ceiling, LaneSize, Largest, QueueSizes};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;

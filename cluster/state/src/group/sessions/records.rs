@@ -226,6 +226,7 @@ impl Slots {
             limits: Some(session.limits),
             first: queue.first(),
             sent_end: queue.sent_end(),
+            offered_end: queue.offered_end,
             expires_from_ms: queue.expires_from_ms(),
             overflowed: queue.overflowed(),
             behind_kept: queue.behind_kept,
@@ -302,13 +303,15 @@ impl Sessions {
     ) -> Result<SessionNo, String> {
         let limits = record.limits.unwrap_or_default();
         let begun = record.begun.iter().filter_map(|id| u16::try_from(*id).ok());
+        let mut queue = Queue::restored(record.first, record.sent_end, record.expires_from_ms)
+            .with_counts(record.overflowed, record.behind_kept);
+        queue.offered_end = record.offered_end;
         let number = self.insert(Session {
             client: (*record.client).into(),
             since: record.since,
             subscriptions: Subscriptions::default(),
             replays: Replays::default(),
-            queue: Queue::restored(record.first, record.sent_end, record.expires_from_ms)
-                .with_counts(record.overflowed, record.behind_kept),
+            queue,
             limits,
             is_connected,
             begun: begun.collect(),

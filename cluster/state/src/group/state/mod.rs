@@ -160,7 +160,9 @@ impl GroupState {
         self.retained.expire(self.time_ms, devices::EXPIRED_MAX);
         let mut reply = EntryReply::default();
         for batch in entry.batches {
-            reply.batches.push(self.apply_batch(batch, level, effects));
+            reply
+                .batches
+                .push(self.apply_batch(group, batch, level, effects));
         }
         if effects.moves {
             self.sessions.note_moves();
@@ -171,6 +173,7 @@ impl GroupState {
 
     fn apply_batch(
         &mut self,
+        group: GroupId,
         batch: Batch,
         level: FeatureLevel,
         effects: &mut Effects,
@@ -188,6 +191,9 @@ impl GroupState {
         }
         let (mut replies, mut budget) = (Replies::default(), REPLIED_BYTES_MAX);
         for command in commands {
+            if self.sessions.is_at_copies_max() && matches!(command, Command::Enqueue(_)) {
+                self.evict_for_burst(group, effects);
+            }
             let reply = self.apply_command(from, command, level, effects, &mut budget);
             replies.replies.push(reply);
         }

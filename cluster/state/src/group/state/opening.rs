@@ -97,7 +97,10 @@ impl GroupState {
         if !self.gate.is_idle() {
             reply.restoring = true;
         } else if let Some(conflict) = self.conflict(from, open) {
-            reply.conflict = conflict;
+            reply.conflict = conflict.epoch;
+            if self.sessions.level >= FeatureLevel::DATED_CONFLICTS && conflict.opened_ms != 0 {
+                reply.conflict_age_ms = self.time_ms.saturating_sub(conflict.opened_ms);
+            }
         } else if self.is_foreign(open) && self.is_connected(&open.client) {
             reply.taken = true;
         } else if open.returning_only && !self.is_returning(open) {
@@ -211,13 +214,13 @@ impl GroupState {
     }
 
     /// An Open may be committed long after its CONNECT. It must not replace a newer connection at another node, so this returns
-    /// that connection's epoch. Opens from the same node arrive in CONNECT order.
-    fn conflict(&self, from: NodeRef, open: &Open) -> Option<u64> {
+    /// that connection. Opens from the same node arrive in CONNECT order.
+    fn conflict(&self, from: NodeRef, open: &Open) -> Option<&Client> {
         let held = self.clients.get(&open.client)?;
         let elsewhere = match held.session {
             Some(_) => held.opened_by != from.node,
             None => held.home.is_some_and(|home| home.node != from.node),
         };
-        (elsewhere && held.epoch > open.displaces).then_some(held.epoch)
+        (elsewhere && held.epoch > open.displaces).then_some(held)
     }
 }

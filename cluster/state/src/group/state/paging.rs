@@ -46,10 +46,21 @@ impl GroupState {
     ) -> io::Result<bool> {
         let mut updates = Updates::default();
         let goes_on = self.sessions.advance_round(round, &mut updates)?;
+        self.handle_paged(updates, effects);
+        Ok(goes_on)
+    }
+
+    pub(super) fn evict_for_burst(&mut self, group: GroupId, effects: &mut Effects) {
+        let (entry, mut updates) = ((group, self.index), Updates::default());
+        self.sessions
+            .evict_for_burst(entry, self.time_ms, &mut updates);
+        self.handle_paged(updates, effects);
+    }
+
+    fn handle_paged(&mut self, updates: Updates, effects: &mut Effects) {
         if updates.moves {
             self.sessions.note_moves();
         }
         effects.add(updates);
-        Ok(goes_on)
     }
 }

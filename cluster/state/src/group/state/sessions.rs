@@ -260,6 +260,9 @@ impl GroupState {
                 };
                 let updates = self.sessions.settle(number, from, &one.runs);
                 effects.updates.extend(updates);
+                if let Some(sequence) = one.wants.filter(|_| from.is_current) {
+                    self.sessions.lend_to(number, sequence);
+                }
                 if client.epoch == one.epoch {
                     self.sessions.handle_replayed(number, &one.replayed);
                 }

@@ -93,9 +93,10 @@ impl Process {
                 // Every second leader is short of memory.
                 packs: (term % 2 == 0).then_some(PackRule {
                     resident_bytes: 1 << 10,
-                    loading_bytes: 2 << 10,
+                    readers_bytes: 1 << 9,
                     spare_percent: 10_000,
                     join_from: 2,
+                    broadcast_bytes: 1 << 10,
                 }),
             };
             draft.spill((term % 4 != 3).then_some(rule), level);

@@ -1,6 +1,8 @@
 //! Moves the copies of long queues between memory and chunks. Commands only note the queues that they change. A [`Round`] then
 //! serves those, as the last part of applying the entry.
 
+mod burst;
+mod lending;
 mod packing;
 mod round;
 mod sum;
@@ -8,16 +10,18 @@ mod sum;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use burst::Burst;
 use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_chunks::ChunkStore;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::{DropExpired, SpillRule};
+use lending::Loans;
 pub use round::Round;
 pub use sum::ChunkSum;
 
 use super::counts::is_nearly_full;
-use super::queue::{Demand, Size};
+use super::queue::{Demand, Room, Size};
 use super::{Session, Sessions};
 
 /// The head of a connected client holds its window. On a nearly full disk, it holds this much of it.
@@ -40,9 +44,13 @@ pub(in crate::group) struct Paging {
     noted: Vec<u32>,
     /// The queues that a round has left with work. It only speeds up the leader's sweep, so it may differ between replicas.
     unfinished: BTreeSet<QueueName>,
-    /// The resident bytes that the last eviction could not free, or 0 if it has freed enough. Only this node's own proposals
-    /// depend on it, so it may differ between replicas.
+    /// The resident bytes that the last eviction could not free, without the parts of readers, or 0 if it has freed enough.
+    /// Only this node's own proposals depend on it, so it may differ between replicas.
     pub(super) pinned_bytes: u64,
+    /// Likewise, the broadcasts that it could have evicted.
+    pub(super) deferred_bytes: u64,
+    burst: Burst,
+    loans: Loans,
 }
 
 /// Slots differ between replicas, so names give the order.
@@ -64,6 +72,7 @@ impl Paging {
     /// Call it when a session ends. Another session may get its slot, but not at all replicas.
     pub(super) fn forget(&mut self, slot: u32) {
         self.noted.retain(|noted| *noted != slot);
+        self.loans.slots.remove(&slot);
     }
 
     /// Call it for each `DropExpired`, so that queues which have ended do not stay in the list.
@@ -90,17 +99,20 @@ impl Sessions {
         Some(command)
     }
 
+    /// Call it at the start of each entry.
     pub(in crate::group) fn set_spill_rule(&mut self, mut rule: SpillRule) {
         rule.packs
             .take_if(|_| self.level < FeatureLevel::PACKS || rule.chunk_copies == 0);
         (self.paging.rule, self.shares.spill_rule) = (rule, rule);
+        (self.paging.burst, self.paging.loans) = Default::default();
     }
 }
 
 impl Session {
     /// Tells whether a round would change the queue.
-    pub(super) fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
-        self.queue.has_step(|| self.demand(rule), rule, now_ms)
+    pub(super) fn needs_round(&self, rule: SpillRule, room: Room, now_ms: u64) -> bool {
+        let demand = || self.queue.within(self.demand(rule), room);
+        self.queue.has_step(demand, rule, now_ms)
     }
 
     fn demand(&self, rule: SpillRule) -> Demand {
@@ -138,6 +150,7 @@ impl Session {
             from,
             size,
             protected_end,
+            pins_protected: LaneId::fits(&self.client),
             has_reader: self.has_reader(),
             may_load: self.queue.head_resident_bytes()
                 < HEAD_MEMORY_MIN.max(u64::from(rule.head_kib) << 10),

@@ -1,12 +1,10 @@
 //! The end of a round: it keeps a group within its memory, and its packs dense. A *pack* is one file with chunks of many queues.
 //!
 //! 1. If a third of all packs is gone, the rest of the sparsest ones comes back into memory. That frees their files.
-//! 2. Above the size in the rule, the queues with the most unsent copies in memory are *evicted* into new packs.
+//! 2. Above the size in the rule, the queues with the most copies in memory are *evicted* into new packs.
+//! 3. Broadcasts take more space on the disk. They follow only if the rest is still above a second size.
 //!
 //! It decides by sizes that are the same at all replicas, so all make the same packs.
-//!
-//! No leader orders evictions yet (`BacklogConfig::evicts`). Two bounds are missing: what returning readers load can exceed the memory,
-//! and a lost pack changes the sizes at one replica only.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -19,12 +17,16 @@ use twox_hash::XxHash3_64;
 
 use super::QueueName;
 use super::round::{Io, Round};
-use crate::group::sessions::queue::{Chunk, Demand, LiveBytes, Packed, Queue, Size, Stretch};
+use crate::group::sessions::queue::{Chunk, Demand, LiveBytes, Packed, Queue, Room, Size, Stretch};
 use crate::group::sessions::{Sessions, Updates};
 
 /// An eviction frees this part of the allowed size beyond the excess, and at most [`AHEAD_BYTES_MAX`]. So its packs are large.
 const AHEAD_PART: u64 = 8;
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
+/// The same part for broadcasts.
+const BROADCASTS_AHEAD_PART: u64 = 16;
+/// A queue with a reader counts as this many times smaller, because it will need its copies soon.
+const READER_WEIGHT: u64 = 4;
 /// The most that one round writes, and that it reads from sparse packs. Both count in full packs.
 const WRITTEN_MAX: u64 = 32;
 const UNPACKED_MAX: u64 = 2;
@@ -40,15 +42,23 @@ pub(super) struct Packing {
     planned: Vec<(QueueName, Stretch)>,
     pack: OpenPack,
     written_bytes: u64,
+    /// The part of one reader, and what all keep within theirs.
+    reader_bytes: u64,
+    read_bytes: u64,
+    /// The queues with broadcasts that were left in memory, until their turn has come.
+    deferred: Largest,
+    takes_broadcasts: bool,
 }
+
+/// Queues by the bytes that their eviction frees. Names order equal ones.
+type Largest = BinaryHeap<(u64, Reverse<QueueName>)>;
 
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
     Begun,
     Compacted,
-    /// The queues by their evictable bytes. Names order equal ones.
-    Evicting(BinaryHeap<(u64, Reverse<QueueName>)>),
+    Evicting(Largest),
     Ended,
 }
 
@@ -68,17 +78,42 @@ impl Sessions {
         self.paging.rule.packs.is_some_and(is_over) || self.has_sparse_packs()
     }
 
-    pub(super) fn has_room_to_load(&self) -> bool {
-        let packs = self.paging.rule.packs;
-        packs.is_none_or(|packs| self.resident_bytes() < packs.loading_bytes)
+    /// What the queues may load now. Loads end below the size that an eviction leaves, so that they cause no further one.
+    /// `reader_bytes` keeps the part of one reader for the next calls.
+    pub(in crate::group::sessions) fn room(&self, reader_bytes: &mut Option<u64>) -> Room {
+        let Some(packs) = self.paging.rule.packs else {
+            return Room::ANY;
+        };
+        let end = packs.resident_bytes - 2 * ahead_bytes(packs);
+        let free_bytes = end.saturating_sub(self.resident_bytes());
+        let reader_bytes = if free_bytes > packs.readers_bytes {
+            0
+        } else {
+            *reader_bytes.get_or_insert_with(|| self.reader_bytes(packs))
+        };
+        Room {
+            free_bytes,
+            reader_bytes,
+        }
+    }
+
+    /// The resident bytes above which a round evicts before it serves its next queue. Outcomes may have made it load any amount.
+    pub(super) fn interruption_bytes(&self) -> u64 {
+        self.paging.rule.packs.map_or(u64::MAX, |packs| {
+            (packs.resident_bytes.max(self.resident_bytes())).saturating_add(ahead_bytes(packs))
+        })
+    }
+
+    fn reader_bytes(&self, packs: PackRule) -> u64 {
+        packs.readers_bytes / (self.sums.readers + self.shares.readers()).max(1)
     }
 
     /// Tells whether packs waste disk space, and the memory has room to mend that.
     pub(super) fn has_sparse_packs(&self) -> bool {
         let sum = self.counts.stored.chunks;
         sum.pack_bytes * 2 > sum.packed_bytes * 3 + 2 * self.full_pack_bytes()
-            && self.paging.rule.packs.is_some()
-            && self.has_room_to_load()
+            && (self.paging.rule.packs)
+                .is_some_and(|packs| self.resident_bytes() <= packs.resident_bytes)
     }
 
     /// Takes steps until the packing ends, or the round has IO to run. Fails on a disk error.
@@ -129,8 +164,15 @@ impl Sessions {
                 packing.stage = Stage::Compacted;
             }
             Stage::Compacted if self.resident_bytes() > packs.resident_bytes => {
+                packing.reader_bytes = self.reader_bytes(packs);
+                packing.read_bytes = self.paging.loans.bytes;
+                let (reader_bytes, read_bytes) = (packing.reader_bytes, &mut packing.read_bytes);
                 let sized = self.queues(now_ms).filter_map(|(name, queue, demand)| {
-                    let bytes = queue.evictable_bytes(demand, rule);
+                    let (mut bytes, left) = queue.evictable_bytes(demand, rule, reader_bytes);
+                    if demand.has_reader {
+                        *read_bytes += left.min(reader_bytes);
+                        bytes = bytes.div_ceil(READER_WEIGHT);
+                    }
                     (bytes > 0).then_some((bytes, Reverse(name)))
                 });
                 packing.stage = Stage::Evicting(step_over(count, || sized.collect()));
@@ -140,39 +182,76 @@ impl Sessions {
                 let left = self
                     .resident_bytes()
                     .saturating_sub(packing.pack.freed_bytes);
-                let aim =
-                    packs.resident_bytes - (packs.resident_bytes / AHEAD_PART).min(AHEAD_BYTES_MAX);
-                let goes_on =
-                    left > aim && packing.written_bytes < WRITTEN_MAX * self.full_pack_bytes();
-                let joined = packing.joining.take();
-                let may_join = joined.is_none();
-                let Some(name) = joined.or_else(|| Some(goes_on.then(|| queues.pop())??.1.0))
-                else {
-                    self.paging.pinned_bytes = if goes_on { left } else { 0 };
+                let unread = left.saturating_sub(packing.read_bytes);
+                let is_over = if packing.takes_broadcasts {
+                    unread > packs.broadcast_bytes - packs.broadcast_bytes / BROADCASTS_AHEAD_PART
+                } else {
+                    left > packs.resident_bytes - ahead_bytes(packs)
+                };
+                let may_write = packing.written_bytes < WRITTEN_MAX * self.full_pack_bytes();
+                if let Some(name) = packing.joining.take() {
+                    self.plan_stretches(name, packing, packs, now_ms);
+                } else if let Some((_, Reverse(name))) =
+                    (is_over && may_write).then(|| queues.pop()).flatten()
+                {
+                    self.plan_queue(name, packing, packs, now_ms);
+                } else if is_over && unread > packs.broadcast_bytes && !packing.deferred.is_empty()
+                {
+                    (*queues, packing.takes_broadcasts) =
+                        (std::mem::take(&mut packing.deferred), true);
+                    // The open pack is sealed first, because that changes the places in its queues.
+                    return packing.pack.chunks.is_empty();
+                } else {
+                    let deferred = queues
+                        .iter()
+                        .chain(&packing.deferred)
+                        .map(|(bytes, _)| bytes)
+                        .sum();
+                    let has_seen_all = may_write && (is_over || packing.takes_broadcasts);
+                    let left = (unread.saturating_sub(deferred), deferred);
+                    (self.paging.pinned_bytes, self.paging.deferred_bytes) =
+                        if has_seen_all { left } else { (0, 0) };
                     packing.stage = Stage::Ended;
                     return false;
-                };
-                if let Some((queue, demand)) = self.queue_of(&name, now_ms) {
-                    let small = if may_join {
-                        queue.to_join(rule, packs)
-                    } else {
-                        Vec::new()
-                    };
-                    if small.is_empty() {
-                        let stretches = queue.stretches(demand, rule, packs).into_iter();
-                        packing
-                            .planned
-                            .extend(stretches.map(|one| (name.clone(), one)));
-                    } else {
-                        packing
-                            .wanted
-                            .extend(small.into_iter().map(|chunk| (name.clone(), chunk)));
-                        packing.joining = Some(name);
-                    }
                 }
             }
         }
         true
+    }
+
+    /// Joins the small chunks of a queue, if that is due. Its eviction follows.
+    fn plan_queue(&self, name: QueueName, packing: &mut Packing, packs: PackRule, now_ms: u64) {
+        if matches!(name, QueueName::Session(_, slot) if self.paging.loans.slots.contains(&slot)) {
+            return;
+        }
+        let queue = self.queue_of(&name, now_ms);
+        let small = queue.map_or(Vec::new(), |(queue, _)| {
+            queue.to_join(self.paging.rule, packs)
+        });
+        if small.is_empty() {
+            return self.plan_stretches(name, packing, packs, now_ms);
+        }
+        packing
+            .wanted
+            .extend(small.into_iter().map(|chunk| (name.clone(), chunk)));
+        packing.joining = Some(name);
+    }
+
+    fn plan_stretches(&self, name: QueueName, packing: &mut Packing, packs: PackRule, now_ms: u64) {
+        let Some((queue, demand)) = self.queue_of(&name, now_ms) else {
+            return;
+        };
+        let mut deferred_bytes = 0;
+        for stretch in queue.stretches(demand, self.paging.rule, packs, packing.reader_bytes) {
+            if stretch.is_broadcast && !packing.takes_broadcasts {
+                deferred_bytes += stretch.freed_bytes;
+            } else {
+                packing.planned.push((name.clone(), stretch));
+            }
+        }
+        packing
+            .deferred
+            .extend((deferred_bytes > 0).then_some((deferred_bytes, Reverse(name))));
     }
 
     /// The chunks of the sparsest packs.
@@ -246,6 +325,11 @@ impl Sessions {
                 summary,
                 packed,
             };
+            if let QueueName::Session(_, slot) = name
+                && let Some(session) = self.all.get_mut(slot).filter(|one| one.is_connected)
+            {
+                session.queue.note_offered(&session.limits);
+            }
             self.page_queue(&name, round.now_ms, updates, |queue, _, _, counts| {
                 queue.evict(&stretch, chunk, counts)
             });
@@ -279,13 +363,17 @@ impl Sessions {
     }
 }
 
+fn ahead_bytes(packs: PackRule) -> u64 {
+    (packs.resident_bytes / AHEAD_PART).min(AHEAD_BYTES_MAX)
+}
+
 impl OpenPack {
     fn add(&mut self, name: QueueName, stretch: Stretch, summary: ChunkSummary, data: &[u8]) {
         let place = ChunkPlace {
             offset: self.data.len() as u32,
             bytes: data.len() as u32,
             hash: XxHash3_64::oneshot(data),
-            pack_bytes: 0,
+            ..ChunkPlace::default()
         };
         self.data.extend_from_slice(data);
         self.bytes += summary.bytes;

@@ -10,7 +10,7 @@ use flotte_proto::{ChunkCopy, SpillRule};
 
 use super::QueueName;
 use super::packing::Packing;
-use crate::group::sessions::queue::{Chunk, Demand, Queue, Size, Step};
+use crate::group::sessions::queue::{Chunk, Demand, Queue, Room, Size, Step};
 use crate::group::sessions::shares::{Apply, ParkingStep, Shares};
 use crate::group::sessions::{Counts, PayloadFiles, Sessions, Sums, Updates};
 
@@ -21,8 +21,6 @@ const QUEUE_EFFORT_MAX: u32 = 8 * IO_EFFORT;
 const ROUND_EFFORT_MAX: u32 = 24 * IO_EFFORT;
 /// Parking leaves enough for a load and a spill.
 const PARKING_EFFORT_MAX: u32 = QUEUE_EFFORT_MAX - 2 * IO_EFFORT;
-/// While the memory is short, one round gives a chunk to this many readers that have nothing to read. The others wait.
-const STARVED_LOADS_MAX: u32 = 4;
 
 #[derive(Debug)]
 pub struct Round {
@@ -37,12 +35,15 @@ pub struct Round {
     limit: Option<Size>,
     queue_effort: u32,
     effort: u32,
-    /// The memory allows any load, as of the current step.
-    has_room: bool,
-    starved_loads: u32,
-    /// It follows the queues.
+    /// As of the current step.
+    room: Room,
+    /// See [`Sessions::room`].
+    reader_bytes: Option<u64>,
+    /// It follows the queues, or interrupts them.
     pub(super) packing: Packing,
-    created: u32,
+    is_interrupted: bool,
+    interruption_bytes: u64,
+    pub(super) created: u32,
     pub(super) io: Option<Io>,
     /// The result of the last read.
     pub(super) content: Option<Vec<ChunkCopy>>,
@@ -71,7 +72,8 @@ impl Sessions {
         index: u64,
         now_ms: u64,
     ) -> Option<Round> {
-        if self.paging.noted.is_empty() && self.shares.noted.is_empty() && !self.needs_packing() {
+        let is_noted = !self.paging.noted.is_empty() || !self.shares.noted.is_empty();
+        if !is_noted && !self.needs_packing() && self.paging.burst.failure.is_none() {
             return None;
         }
         let mut slots = std::mem::take(&mut self.paging.noted);
@@ -97,10 +99,12 @@ impl Sessions {
             limit: None,
             queue_effort: 0,
             effort: 0,
-            has_room: true,
-            starved_loads: 0,
+            room: Room::ANY,
+            reader_bytes: None,
             packing: Packing::default(),
-            created: 0,
+            is_interrupted: false,
+            interruption_bytes: self.interruption_bytes(),
+            created: self.paging.burst.created,
             io: None,
             content: None,
         })
@@ -112,10 +116,19 @@ impl Sessions {
         round: &mut Round,
         updates: &mut Updates,
     ) -> io::Result<bool> {
+        self.paging.burst.failure.take().map_or(Ok(()), Err)?;
         while round.io.is_none()
             && let Some(name) = round.queues.last().cloned()
         {
-            round.has_room = self.has_room_to_load();
+            if round.is_interrupted {
+                self.advance_packing(round, updates)?;
+                if round.io.is_some() {
+                    return Ok(true);
+                }
+                (round.packing, round.is_interrupted) = (Packing::default(), false);
+                round.interruption_bytes = self.interruption_bytes();
+            }
+            round.room = self.room(&mut round.reader_bytes);
             let progress = match &name {
                 QueueName::Session(..) => self
                     .page_queue(
@@ -137,6 +150,7 @@ impl Sessions {
             if progress != Progress::GoesOn {
                 round.queues.pop();
                 (round.limit, round.queue_effort) = (None, 0);
+                round.is_interrupted = self.resident_bytes() > round.interruption_bytes;
             }
         }
         self.advance_packing(round, updates)?;
@@ -255,27 +269,13 @@ impl Round {
                 return Ok(Progress::GoesOn);
             }
         }
-        let wanted = queue.next_step(demand, self.rule, self.now_ms);
-        let is_starved = queue.head_end() <= demand.from;
-        let waits = wanted == Some(Step::Load)
-            && !self.has_room
-            && !(demand.has_reader && is_starved && self.starved_loads < STARVED_LOADS_MAX);
-        let next = match waits {
-            true => queue.next_step(
-                Demand {
-                    may_load: false,
-                    ..demand
-                },
-                self.rule,
-                self.now_ms,
-            ),
-            false => wanted.clone(),
-        };
+        let wanted = queue.next_step(queue.within(demand, self.room), self.rule, self.now_ms);
         let is_due = |step: &Step| {
-            self.queue_effort < QUEUE_EFFORT_MAX
-                && (*step == Step::Load || self.effort < ROUND_EFFORT_MAX)
+            queue.awaited() > 0
+                || self.queue_effort < QUEUE_EFFORT_MAX
+                    && (*step == Step::Load || self.effort < ROUND_EFFORT_MAX)
         };
-        let Some(step) = next.filter(is_due) else {
+        let Some(step) = wanted.clone().filter(is_due) else {
             queue.end_steps(self.now_ms);
             return Ok(wanted.map_or(Progress::Done, |_| Progress::Postponed));
         };
@@ -288,14 +288,9 @@ impl Round {
             (Step::Load, None) => return Ok(self.ask(queue, 0)),
             (Step::Rewrite(number), None) => return Ok(self.ask(queue, number)),
             (Step::Load, Some(copies)) => {
-                self.starved_loads += u32::from(!self.has_room);
-                queue.load(
-                    0,
-                    copies,
-                    demand.may_expire.then_some(self.now_ms),
-                    files,
-                    counts,
-                );
+                let size = queue.load_size(demand, self.room).unwrap_or_default();
+                let now_ms = demand.may_expire.then_some(self.now_ms);
+                queue.load_front(copies, size, now_ms, files, counts);
             }
             (Step::Rewrite(number), Some(copies)) => {
                 let end = queue.unpack(number, copies, self.now_ms, files, counts);

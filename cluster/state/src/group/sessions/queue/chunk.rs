@@ -1,10 +1,10 @@
-//! A run of unsent copies in a file, and the summary that stays in memory.
+//! A run of copies in a file, and the summary that stays in memory.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use flotte_cluster_chunks::ChunkFile;
 use flotte_proto::{ChunkCopy, ChunkPlace, ChunkSummary, ExpiryBand};
 use prost::Message as _;
@@ -33,7 +33,7 @@ pub struct Chunk {
 }
 
 /// The place of a chunk in a pack.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Packed {
     pub place: ChunkPlace,
     pub live: LiveBytes,
@@ -63,7 +63,7 @@ impl Chunk {
             let stored = copy
                 .message
                 .as_ref()
-                .expect("an unsent copy has its message");
+                .expect("a copy that fits a chunk has its message");
             let (message, expires_at_ms, since_ms) = (
                 stored.publication()?,
                 stored.expires_at_ms(),
@@ -128,11 +128,49 @@ impl Chunk {
             };
             return Ok(vec![lost; count]);
         };
+        for _ in 0..self.packed.as_ref().map_or(0, |one| one.place.skipped) {
+            let bytes = prost::decode_length_delimiter(&mut data)?;
+            data.advance(bytes.min(data.len()));
+        }
         let mut copies = Vec::with_capacity(count);
         for _ in 0..count {
             copies.push(ChunkCopy::decode_length_delimited(&mut data)?);
         }
         Ok(copies)
+    }
+
+    /// The chunk of the last `copies` of this one. It needs no new file.
+    pub(super) fn rest(&self, copies: &[ChunkCopy]) -> Self {
+        let (old, id) = (&self.summary, self.file.id());
+        let whole = || Packed {
+            place: ChunkPlace {
+                bytes: id.bytes,
+                hash: id.hash,
+                pack_bytes: old.bytes,
+                ..ChunkPlace::default()
+            },
+            live: LiveBytes::default(),
+        };
+        let mut packed = self.packed.clone().unwrap_or_else(whole);
+        packed.place.skipped += (old.copies - copies.len() as u64) as u32;
+        let bytes_of = |copy: &ChunkCopy| copy.message.as_ref().map_or(0, Stored::bytes_of);
+        // Fixed copies have no bands.
+        let expires = |copy: &&ChunkCopy| copy.expires_at_ms != 0 && !old.bands.is_empty();
+        let ends = copies.iter().filter(expires);
+        let summary = ChunkSummary {
+            copies: copies.len() as u64,
+            bytes: copies.iter().map(bytes_of).sum(),
+            oldest_ms: copies.first().map_or(0, |copy| copy.since_ms),
+            bands: bands(Vec::from_iter(
+                ends.map(|copy| (copy.expires_at_ms, bytes_of(copy))),
+            )),
+            ..old.clone()
+        };
+        Self {
+            file: self.file.clone(),
+            summary,
+            packed: Some(packed),
+        }
     }
 
     /// Reads the copies for a reader outside the state. Blocks.
@@ -197,10 +235,11 @@ impl Chunk {
     }
 
     pub fn disk_bytes(&self) -> u64 {
-        let of_file = self.file.id().disk_bytes();
-        self.packed
-            .as_ref()
-            .map_or(of_file, |one| one.place.bytes.into())
+        let Some(Packed { place, .. }) = &self.packed else {
+            return self.file.id().disk_bytes();
+        };
+        let copies = self.summary.copies;
+        u64::from(place.bytes) * copies / (copies + u64::from(place.skipped)).max(1)
     }
 
     /// What the queues still hold of its pack, if a third of that pack is gone.

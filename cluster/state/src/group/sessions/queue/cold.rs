@@ -6,11 +6,13 @@
 //! A *run* is a list of copies in memory. Most runs between chunks are empty: they hold what is not worth a chunk.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use flotte_cluster_chunks::ChunkId;
-use flotte_proto::ChunkRecord;
+use flotte_proto::{ChunkCopy, ChunkRecord, Fate};
 
+use super::offered::Position;
 use super::parked::{ParkedChunk, Readers};
 use super::{Chunk, Queue, QueueEntry, Size, bytes_of};
 use crate::cow_deque::CowDeque;
@@ -31,6 +33,10 @@ pub(super) struct Cold {
     pub due_from_ms: u64,
     /// The size to which "drop-old" shrinks the queue at the end of the current entry.
     pub limit: Option<Size>,
+    /// What the current entry has reported about copies behind the head.
+    pub outcomes: Vec<(Range<u64>, Fate)>,
+    /// The current entry extends the head to this sequence number, whatever the memory is.
+    pub wanted_end: u64,
 }
 
 /// A chunk and the run behind it.
@@ -79,10 +85,10 @@ impl Queue {
         self.has_chunks() || self.parked.is_some()
     }
 
-    /// Tells whether an eviction has made the first chunk. Only a reader brings such a chunk back.
-    pub fn begins_packed(&self) -> bool {
-        self.segment(0)
-            .is_some_and(|first| first.chunk.packed.is_some())
+    /// Tells whether a shortage of memory has made this chunk. Only a reader brings such a chunk back.
+    pub fn is_packed(&self, number: usize) -> bool {
+        self.segment(number)
+            .is_some_and(|one| one.chunk.packed.is_some())
     }
 
     pub fn segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
@@ -201,9 +207,13 @@ impl Queue {
         &mut self,
         number: usize,
         from: usize,
-        chunk: Chunk,
+        mut chunk: Chunk,
         counts: &mut Counts,
     ) {
+        let (run, place) = (number, from);
+        if (Position { run, place }) < self.first_free(self.fixed_end()) {
+            chunk.summary.bands = Vec::new();
+        }
         let mut rest = self.run_mut(number).split(from);
         self.run_mut(number).shrink(0, 0);
         for copy in rest.drain(0..chunk.summary.copies as usize) {
@@ -225,6 +235,19 @@ impl Queue {
                 self.resident_bytes - self.copies.iter().map(resident_bytes_of).sum::<u64>();
         }
         *self.run_mut(number + 1) = rest;
+    }
+
+    /// Makes a second chunk from the last copies of the first one. Load the other copies next: until then, these count twice.
+    pub(super) fn keep_rest_of_first(&mut self, copies: &[ChunkCopy], counts: &mut Counts) {
+        let Some(first) = self.segment(0) else { return };
+        let rest = first.chunk.rest(copies);
+        let begun = first.chunk.summary.bands[..first.begun_bands].last();
+        let (bands, begun_ms) = (&rest.summary.bands, begun.map_or(0, |band| band.last_ms));
+        let begun_bands = bands.partition_point(|band| band.first_ms <= begun_ms);
+        self.note_expiry(bands.get(begun_bands).map_or(0, |band| band.first_ms));
+        let run = std::mem::take(self.run_mut(1));
+        self.insert_chunk(1, rest, begun_bands, counts);
+        *self.run_mut(2) = run;
     }
 
     fn insert_chunk(
@@ -317,9 +340,9 @@ impl Queue {
                 .map(resident_bytes_of)
                 .sum::<u64>()
         );
-        assert!(
-            !cold.segments.is_empty() && cold.limit.is_none() && self.sent_end <= self.head_end()
-        );
+        assert!(!cold.segments.is_empty() && cold.limit.is_none() && cold.outcomes.is_empty());
+        let mut fixed = self.segments().take(self.first_free(0).run);
+        assert!(fixed.all(|one| one.chunk.summary.bands.is_empty()));
         assert!(self.segments().all(|one| one.due_ms >= cold.due_from_ms));
     }
 }

@@ -3,8 +3,10 @@
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Measure, Overflow, QueueLimits};
 
+use super::offered::Position;
 use super::{HEAD_COPIES, HOLDERS_MAX, Queue, QueueEntry, Size, TAIL_BYTES};
-use crate::group::sessions::ceiling::{BacklogSum, Cut};
+use crate::group::sessions::BacklogSum;
+use crate::group::sessions::ceiling::Cut;
 use crate::group::sessions::counts::{Counts, Dropped};
 
 /// Minimum state time between two scans for expired copies.
@@ -13,6 +15,8 @@ const EXPIRY_PAUSE_MS: u64 = 1_000;
 const EXPIRY_SLACK_MS: u64 = 5;
 /// The delay stops there. Otherwise it would outrun the time in a queue that grows quickly, and no scan would come.
 const EXPIRY_SLACK_MAX_MS: u64 = 60_000;
+/// A backlog is long if it has this many times the copies that it holds in memory.
+const LONG_FACTOR: u64 = 16;
 
 impl Queue {
     /// Adds a copy. The limits may drop this copy or older copies. Returns `true` if the copy was added.
@@ -124,31 +128,42 @@ impl Queue {
 
     /// Tells whether "drop-old" finds a copy at or after `protected_end`.
     pub fn can_drop_from(&self, protected_end: u64) -> bool {
-        let at = self.place_of(protected_end);
-        self.has_chunks() || self.copies.iter_from(at).any(|copy| !copy.is_assigned)
+        let Position { run, place } = self.first_free(protected_end);
+        let mut copies = self.run(run).iter_from(place);
+        run < self.tail_number() || copies.any(|copy| !copy.is_assigned)
     }
 
-    /// Drops the oldest unsent copies of the head while `is_wanted` says so, except those from a shared queue. That renumbers the later copies.
+    /// Drops the oldest unsent copies up to the next chunk while `is_wanted` says so, except those from a shared queue. That renumbers
+    /// the later copies.
     fn drop_oldest(
         &mut self,
         protected_end: u64,
         counts: &mut Counts,
+        is_wanted: impl FnMut(&Self) -> bool,
+    ) {
+        self.drop_from(self.first_free(protected_end), counts, is_wanted);
+    }
+
+    fn drop_from(
+        &mut self,
+        Position { run, place }: Position,
+        counts: &mut Counts,
         mut is_wanted: impl FnMut(&Self) -> bool,
     ) {
-        let mut at = self.place_of(protected_end);
-        let mut end = at;
-        while end < self.copies.len() && is_wanted(self) {
-            let copy = self.copies[end].clone();
+        let (mut at, mut end) = (place, place);
+        while end < self.run(run).len() && is_wanted(self) {
+            let copy = self.run(run)[end].clone();
             if copy.is_assigned {
-                self.copies[at] = copy;
+                self.run_mut(run)[at] = copy;
                 at += 1;
             } else {
+                self.displace(run, &copy);
                 self.forget(&copy, counts);
                 self.count_overflow(counts);
             }
             end += 1;
         }
-        self.copies.drain(at..end).for_each(drop);
+        self.run_mut(run).drain(at..end).for_each(drop);
         self.shrink();
     }
 
@@ -176,20 +191,43 @@ impl Queue {
         };
         loop {
             self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
+            let number = self.first_free(0).run;
             if cut.copies_left == 0 {
                 return;
-            } else if self.begins_packed() && self.counted().exceeds(limit) {
+            } else if self.is_packed(number) && self.counted().exceeds(limit) {
                 // Reading a part of it back would cost a write for each of very many queues.
-                self.drop_first_chunk(counts);
+                self.drop_chunk(number, counts);
             } else if !self.drop_chunk_beyond(limit, counts) {
                 return;
             }
         }
     }
 
+    /// Like [`Queue::trim`], for broadcasts that fill the memory although evictions run. The chunks before them go too, so that the
+    /// newest messages stay. But a long backlog stays, because dropping it would free no memory.
+    pub fn trim_broadcasts(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
+        self.drop_expired(cut.now_ms, protected_end, counts);
+        let mut from = self.first_free(protected_end);
+        let is_long = u64::from(self.undone) > LONG_FACTOR * self.resident_size().copies;
+        let is_wanted =
+            |queue: &Self, cut: &Cut| queue.resident_bytes > cut.bytes && cut.copies_left > 0;
+        while is_wanted(self, cut) {
+            self.drop_from(from, counts, |queue| {
+                let takes = is_wanted(queue, cut);
+                cut.copies_left -= usize::from(takes);
+                takes
+            });
+            match self.segment(from.run).filter(|_| is_wanted(self, cut)) {
+                Some(_) if !is_long => self.drop_chunk(from.run, counts),
+                Some(_) => (from.run, from.place) = (from.run + 1, 0),
+                None => return,
+            }
+        }
+    }
+
     /// Drops copies between the chunks. Dropping a chunk would free no memory.
     fn trim_runs(&mut self, cut: &mut Cut, counts: &mut Counts) {
-        for number in 1..=self.tail_number() {
+        for number in self.first_free(0).run + 1..=self.tail_number() {
             while self
                 .run(number)
                 .front()
@@ -216,9 +254,12 @@ impl Queue {
 
     /// Drops the oldest unsent copies beyond a limit. It stops at a chunk of which a part must stay.
     pub fn drop_beyond(&mut self, limit: Size, protected_end: u64, counts: &mut Counts) {
+        // The newest message stays, also if the chunks before it are fixed.
+        let newest = u64::from(self.first_free(0).run > 0);
+        let mut older = newest..self.end().saturating_sub(self.fixed_end());
         loop {
             self.drop_oldest(protected_end, counts, |queue| {
-                queue.counted().exceeds(limit)
+                queue.counted().exceeds(limit) && older.next().is_some()
             });
             if !self.drop_chunk_beyond(limit, counts) {
                 return;
@@ -226,21 +267,22 @@ impl Queue {
         }
     }
 
-    /// Drops the first chunk unread, if the queue reaches the limit without it.
+    /// Drops the first chunk of unsent copies unread, if the queue reaches the limit without it.
     fn drop_chunk_beyond(&mut self, limit: Size, counts: &mut Counts) -> bool {
+        let number = self.first_free(0).run;
         let rest = self
-            .segment(0)
+            .segment(number)
             .map(|first| self.counted() + first.uncounted() - first.chunk.size());
         let is_beyond =
             self.counted().exceeds(limit) && rest.is_some_and(|rest| rest.reaches(limit));
         if is_beyond {
-            self.drop_first_chunk(counts);
+            self.drop_chunk(number, counts);
         }
         is_beyond
     }
 
-    fn drop_first_chunk(&mut self, counts: &mut Counts) {
-        let copies = self.remove_chunk(0, counts);
+    fn drop_chunk(&mut self, number: usize, counts: &mut Counts) {
+        let copies = self.remove_chunk(number, counts);
         counts.drop(Dropped::QueueFull, copies);
         self.overflowed = self.overflowed.saturating_add(copies);
     }
@@ -258,16 +300,13 @@ impl Queue {
         if now_ms < self.expires_from_ms {
             return;
         }
-        let at = self.place_of(protected_end);
+        let free = self.first_free(protected_end);
         // Copies within the window may turn out to be unsent when the connection ends, so their expiry counts too.
-        let reached = (self.sent_places()..at).map(|place| &self.copies[place]);
+        let reached = (self.sent_places()..self.place_of(protected_end)).map(|at| &self.copies[at]);
         let ends = reached.filter_map(|copy| Some(copy.message.as_ref()?.expires_at_ms()));
         self.expires_from_ms = ends.filter(|end| *end != 0).min().unwrap_or(u64::MAX);
-        for number in 0..=self.tail_number() {
-            for copy in self
-                .run_mut(number)
-                .split_off(if number == 0 { at } else { 0 })
-            {
+        for number in free.run..=self.tail_number() {
+            for copy in self.run_mut(number).split_off(free.skipped_in(number)) {
                 self.displace(number, &copy);
                 match &copy.message {
                     Some(message) if message.is_expired(now_ms) => {

@@ -1,4 +1,4 @@
-//! Which copies of one queue go into a pack when the memory is short. Any unsent copy may go, also from the head.
+//! Which copies of one queue go into a pack when the memory is short. Any copy may go, also a sent one.
 
 use std::io;
 use std::ops::Range;
@@ -10,7 +10,6 @@ use flotte_proto::{ChunkSummary, PackRule, SpillRule};
 use super::chunk::PACKED_MEMORY_BYTES;
 use super::paging::Cost;
 use super::{Chunk, Demand, Queue, QueueEntry, Size, bytes_of, fits_chunk};
-use crate::group::sessions::ceiling::Cut;
 use crate::group::sessions::{BacklogSum, Counts};
 
 /// A cut drops a packed chunk whole. So one holds at most this part of its queue, or [`COPIES_MIN`].
@@ -20,6 +19,8 @@ const COPIES_MIN: u64 = 64;
 const SMALL_PART: u64 = 8;
 /// The most chunks that one join reads.
 const JOINED_MAX: usize = 16;
+/// The copies of a run that tell whether it holds broadcasts.
+const SAMPLES: usize = 8;
 
 /// Places in one run of a queue, which become one chunk.
 #[derive(Debug, Clone)]
@@ -28,6 +29,8 @@ pub struct Stretch {
     places: Range<usize>,
     /// The memory that they free.
     pub freed_bytes: u64,
+    /// The chunk would count more against the disk limit than they do.
+    pub is_broadcast: bool,
 }
 
 /// Tells whether chunks could take more of the disk limit than a message that this many queues share.
@@ -36,15 +39,17 @@ pub fn is_broadcast(holders: u64) -> bool {
 }
 
 impl Queue {
-    /// About the memory that an eviction would free. It visits no copy.
-    pub fn evictable_bytes(&self, demand: Demand, rule: SpillRule) -> u64 {
-        let staying = self.staying(
-            demand.size.copies as usize + self.place_of(demand.from),
-            demand,
-            rule,
-        );
+    /// About the memory that an eviction would free, and that it would leave.
+    pub fn evictable_bytes(
+        &self,
+        demand: Demand,
+        rule: SpillRule,
+        reader_bytes: u64,
+    ) -> (u64, u64) {
+        let staying = self.staying(demand, rule, reader_bytes) as u64;
         let Size { copies, bytes } = self.resident_size();
-        (copies - staying as u64) * (bytes / copies.max(1) + BacklogSum::COPY_MEMORY_BYTES)
+        let copy_bytes = bytes / copies.max(1) + BacklogSum::COPY_MEMORY_BYTES;
+        ((copies - staying) * copy_bytes, staying * copy_bytes)
     }
 
     /// The places in memory, and their bytes that payload files cannot take.
@@ -57,15 +62,34 @@ impl Queue {
     }
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.
-    pub fn stretches(&self, demand: Demand, rule: SpillRule, packs: PackRule) -> Vec<Stretch> {
+    pub fn stretches(
+        &self,
+        demand: Demand,
+        rule: SpillRule,
+        packs: PackRule,
+        reader_bytes: u64,
+    ) -> Vec<Stretch> {
         let limit = self.packed_limit(rule);
-        let staying = self.staying(self.needed(demand).unwrap_or(usize::MAX), demand, rule);
+        // A job that may have been sent waits in the head for the reports of its connections.
+        let protected = self.copies.iter().take(self.place_of(demand.protected_end));
+        let jobs = (1..)
+            .zip(protected)
+            .filter(|(_, copy)| copy.source().is_some());
+        let jobs_end = jobs.last().map_or(0, |(end, _)| end);
+        let staying = self.staying(demand, rule, reader_bytes).max(jobs_end);
+        let free = self.first_free(demand.protected_end);
         let mut found = Vec::new();
         for run in 0..=self.tail_number() {
             let (copies, mut start) = (self.run(run), if run == 0 { staying } else { 0 });
             while start < copies.len() {
                 let (mut size, mut cost) = (Size::default(), Cost::default());
-                for copy in copies.iter_from(start).take_while(|copy| fits_chunk(copy)) {
+                // Unsent copies could not be dropped from a chunk with sent ones.
+                let count = match free.skipped_in(run).saturating_sub(start) {
+                    0 => usize::MAX,
+                    count => count,
+                };
+                let next = copies.iter_from(start).take(count);
+                for copy in next.take_while(|copy| fits_chunk(copy)) {
                     copy.message.iter().for_each(|message| cost.add(message));
                     size = size + Size::one(bytes_of(copy));
                     if size.reaches(limit) {
@@ -80,6 +104,7 @@ impl Queue {
                         run,
                         places,
                         freed_bytes,
+                        is_broadcast: !cost.is_free(),
                     });
                 }
             }
@@ -98,16 +123,20 @@ impl Queue {
         }
     }
 
-    /// The number of copies that stay in the head, if a reader needs `needed` of them. It keeps a chunk more, or its next
+    /// The number of copies that stay in the head. If its part allows it, a reader keeps a chunk more than it needs. Otherwise its next
     /// acknowledgement would load them again.
-    fn staying(&self, needed: usize, demand: Demand, rule: SpillRule) -> usize {
-        let read = if demand.has_reader {
-            needed.saturating_add(rule.chunk_copies as usize)
-        } else {
-            0
-        };
-        read.max(self.place_of(demand.protected_end))
-            .min(self.copies.len())
+    fn staying(&self, demand: Demand, rule: SpillRule, reader_bytes: u64) -> usize {
+        let pinned = self.place_of(demand.protected_end) * usize::from(demand.pins_protected);
+        if !demand.has_reader {
+            return pinned;
+        }
+        let needed = self
+            .needed(demand)
+            .map(|end| end + rule.chunk_copies as usize);
+        let ends = [needed, self.part_end(demand, reader_bytes)].into_iter();
+        ends.flatten()
+            .fold(self.copies.len(), usize::min)
+            .max(pinned)
     }
 
     /// Fails if a payload cannot be read from its file.
@@ -146,35 +175,18 @@ impl Queue {
             .position(|one| Arc::ptr_eq(&one.chunk, chunk))
     }
 
-    /// The memory of a queue whose newest copy is a broadcast. Only such copies can be too large for the disk.
+    /// The memory of a queue that holds many broadcasts, or else 0. Only those can be too large for the disk. It takes samples.
     pub fn broadcast_bytes(&self) -> u64 {
-        let newest = self.last().or(self.copies.back());
-        self.resident_bytes * u64::from(newest.is_some_and(is_of_broadcast))
-    }
-
-    /// Drops the oldest unsent broadcasts in memory, as far as `cut` wants. That renumbers the later copies.
-    pub fn drop_broadcasts(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
-        let first = self.place_of(protected_end);
-        for number in 0..=self.tail_number() {
-            if self.resident_bytes <= cut.bytes {
-                break;
-            }
-            for copy in self
-                .run_mut(number)
-                .split_off(if number == 0 { first } else { 0 })
-            {
-                self.displace(number, &copy);
-                let goes = !copy.is_assigned && is_of_broadcast(&copy) && cut.copies_left > 0;
-                if goes && self.resident_bytes > cut.bytes {
-                    cut.copies_left -= 1;
-                    self.forget(&copy, counts);
-                    self.count_overflow(counts);
-                } else {
-                    self.place(number, copy);
-                }
-            }
-        }
-        self.shrink();
+        let runs = (0..=self.tail_number()).map(|number| self.run(number));
+        let broadcasts = runs.filter(|run| !run.is_empty()).map(|run| {
+            let step = run.len().div_ceil(SAMPLES);
+            // The offset varies, because clients may publish in a pattern.
+            let places = (0..SAMPLES).map(|number| number * step + number % step);
+            let samples = places.filter_map(|place| run.get(place));
+            samples.filter(|copy| is_of_broadcast(copy)).count() * step
+        });
+        let has_many = 4 * broadcasts.sum::<usize>() as u64 >= self.resident_size().copies;
+        self.resident_bytes * u64::from(has_many)
     }
 }
 

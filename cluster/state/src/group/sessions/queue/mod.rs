@@ -3,6 +3,7 @@
 //!
 //! A copy that may have been sent is never dropped or renumbered, because the client may be in the middle of acknowledging it.
 //! This covers copies within `window_end` of the first while the client is connected, and copies possibly sent on past connections.
+//! Such a copy may still go into a chunk: see `offered`.
 
 mod chunk;
 mod cold;
@@ -11,6 +12,8 @@ mod eviction;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod jobs;
+mod loads;
+mod offered;
 mod paging;
 mod parked;
 mod size;
@@ -20,6 +23,7 @@ use cold::Cold;
 pub(super) use cold::Segment;
 pub(super) use eviction::{Stretch, is_broadcast};
 use flotte_proto::{Fate, Measure, QueueLimits};
+pub(super) use loads::Room;
 pub(super) use paging::{Demand, HOLDERS_MAX, Step, fits_chunk};
 use parked::Parked;
 pub(super) use parked::{ParkedChunk, Parking, Readers};
@@ -56,6 +60,8 @@ pub(super) struct Queue {
     first: u64,
     /// Copies below this sequence number may have been sent on previous connections.
     sent_end: u64,
+    /// The present connection may have sent the copies below this sequence number. Only an eviction sets it.
+    pub offered_end: u64,
     /// The number of unsettled copies.
     undone: u32,
     /// The number of QoS 2 copies in memory whose receipt is not recorded.
@@ -112,7 +118,7 @@ impl Queue {
 
     /// The number of copies that a shortage of memory may take from the head of a queue with chunks.
     pub fn head_excess(&self) -> u64 {
-        (u64::from(self.undone) - self.cold_size().copies).saturating_sub(HEAD_COPIES)
+        u64::from(self.undone).saturating_sub(self.cold_size().copies + HEAD_COPIES)
     }
 
     /// What counts against the limits of the queue.
@@ -139,7 +145,8 @@ impl Queue {
     /// The number of unsettled copies that may have been sent on previous connections.
     pub fn sent_len(&self) -> u64 {
         let sent = self.copies.iter().take(self.sent_places());
-        sent.filter(|copy| copy.stage != Stage::Done).count() as u64
+        let behind = self.sent_end.saturating_sub(self.head_end());
+        sent.filter(|copy| copy.stage != Stage::Done).count() as u64 + behind
     }
 
     fn sent_places(&self) -> usize {
@@ -173,7 +180,7 @@ impl Queue {
             // Only copies that were sent get settled, so all settled copies are within the window.
             span = (span + self.gaps()).min(SPAN_MAX);
         }
-        self.sent_end.max(self.first + span)
+        self.fixed_end().max(self.first + span)
     }
 
     /// One past the last copy that may have been sent, and so is never dropped.
@@ -280,8 +287,11 @@ impl Queue {
 
     /// Records the outcome that the owner reports for a range of copies. Settled copies do not change.
     pub fn settle(&mut self, first: u64, count: u32, fate: Fate, counts: &mut Counts) {
-        let end = (first.saturating_add(u64::from(count))).min(self.head_end());
-        for sequence in first.max(self.first)..end {
+        let end = first.saturating_add(u64::from(count));
+        if end > self.head_end() {
+            self.settle_after_load(first..end, fate);
+        }
+        for sequence in first.max(self.first)..end.min(self.head_end()) {
             let copy = &mut self.copies[(sequence - self.first) as usize];
             if copy.stage == Stage::Done {
                 continue;
@@ -311,9 +321,9 @@ impl Queue {
 
     /// Records the end of a connection. `sent_end` is how far the owner sent the queue; `None` assumes all that it could send.
     pub fn disconnect(&mut self, sent_end: Option<u64>, limits: &QueueLimits) {
-        let sendable_end = self.sendable_end(limits);
-        let sent = sent_end.map_or(sendable_end, |end| end.min(sendable_end));
-        self.sent_end = self.sent_end.max(sent);
+        let offered_end = self.offered_end.max(self.sendable_end(limits));
+        let sent = sent_end.map_or(offered_end, |end| end.min(offered_end));
+        (self.sent_end, self.offered_end) = (self.sent_end.max(sent), 0);
     }
 
     /// Returns the sendable copies starting at `from`, until the page is full. The first copy always fits.

@@ -27,6 +27,8 @@ pub struct Demand {
     pub size: Size,
     /// See [`Queue::protected_end`].
     pub protected_end: u64,
+    /// The reader needs the protected copies in the head. Otherwise an eviction may take them.
+    pub pins_protected: bool,
     pub has_reader: bool,
     pub may_load: bool,
     /// Expired copies may leave the chunks. That renumbers the later copies.
@@ -76,8 +78,11 @@ impl Queue {
                 .may_begin(needed, rule)
                 .then(|| self.judge_tail(needed, rule))?;
         };
+        if self.awaited() > 0 {
+            return Some(Step::Load);
+        }
         let is_expired = |number: usize| cold.segments[number].chunk.expired_ms() <= now_ms;
-        let may_load = demand.may_load && (demand.has_reader || !self.begins_packed());
+        let may_load = demand.may_load && (demand.has_reader || !self.is_packed(0));
         if may_load && self.needed(demand).is_none() {
             return Some(if demand.may_expire && is_expired(0) {
                 Step::Expire(0)
@@ -104,7 +109,9 @@ impl Queue {
 
     /// Call it after the last step of an entry.
     pub fn end_steps(&mut self, now_ms: u64) {
-        if let Some(cold) = self.cold.as_mut().filter(|cold| cold.due_from_ms <= now_ms) {
+        let Some(cold) = &mut self.cold else { return };
+        cold.wanted_end = 0;
+        if cold.due_from_ms <= now_ms {
             cold.due_from_ms = cold
                 .segments
                 .iter()
@@ -150,13 +157,10 @@ impl Queue {
         counts: &mut Counts,
     ) {
         let has_uncounted = self.segment(number).is_some_and(|one| one.begun_bands > 0);
-        self.unpack(
-            number,
-            copies,
-            now_ms.filter(|_| has_uncounted).unwrap_or(0),
-            files,
-            counts,
-        );
+        let now_ms = now_ms.filter(|_| has_uncounted).unwrap_or(0);
+        self.settling(counts, |queue, counts| {
+            queue.unpack(number, copies, now_ms, files, counts);
+        });
     }
 
     /// Replaces a chunk by those of its `copies` that have not expired. Returns the place behind them in their run.

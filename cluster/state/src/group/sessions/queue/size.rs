@@ -25,6 +25,10 @@ impl Size {
         self.copies >= limit.copies || self.bytes >= limit.bytes
     }
 
+    pub fn covers(self, least: Self) -> bool {
+        self.copies >= least.copies && self.bytes >= least.bytes
+    }
+
     pub fn exceeds(self, limit: Self) -> bool {
         self.copies > limit.copies || self.bytes > limit.bytes
     }

@@ -33,7 +33,7 @@ impl Share {
         loop {
             let (sequence, at) = self
                 .take_passed()
-                .or_else(|| self.take_unsent(passes, context.level))?;
+                .or_else(|| self.take_unsent(passes, context))?;
             match self.message(sequence) {
                 Some(message) if !message.is_expired(context.now_ms) => {
                     return Some((sequence, at));
@@ -62,10 +62,15 @@ impl Share {
         Some((sequence, at))
     }
 
-    fn take_unsent(&mut self, passes: &mut usize, level: FeatureLevel) -> Option<(u64, usize)> {
+    fn take_unsent(
+        &mut self,
+        passes: &mut usize,
+        context: &ShareContext<'_>,
+    ) -> Option<(u64, usize)> {
         while self.queue.sent_end() < self.queue.head_end()
             && *passes < PASSES_MAX
             && !self.waits_for_parking()
+            && !self.waits_for_switch(context)
         {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
@@ -78,7 +83,7 @@ impl Share {
                 return Some((next, at));
             }
             self.returned.insert(next);
-            self.new_waiting += u64::from(level >= FeatureLevel::CHUNKS);
+            self.new_waiting += u64::from(context.level >= FeatureLevel::CHUNKS);
             *passes += 1;
         }
         None

@@ -51,16 +51,17 @@ impl Share {
         self.push(copy, &UNLIMITED, context)
     }
 
-    fn copy_of(&self, message: &Publication, context: &mut ShareContext<'_>) -> QueueEntry {
-        // A backlog from before feature level 10 goes by topic. Later messages of its topics must not go to other members.
-        let oldest = || self.queue.resident().next()?.message.as_ref();
-        if message.slot != 0 && oldest().is_some_and(|oldest| oldest.slot() == 0) {
-            let by_topic = Publication {
+    fn copy_of(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> QueueEntry {
+        let by_topic;
+        let message = if self.drops_slot(message, context) {
+            by_topic = Publication {
                 slot: 0,
                 ..message.clone()
             };
-            return self.copy_of(&by_topic, context);
-        }
+            &by_topic
+        } else {
+            message
+        };
         let stored = Stored::with_files(message, context.now_ms, context.files);
         QueueEntry {
             message: Some(Arc::new(stored)),

@@ -41,7 +41,8 @@ impl Share {
         });
         assert!(sent.eq(known), "every assigned message has a holder");
         let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX
-            || self.waits_for_parking();
+            || self.waits_for_parking()
+            || self.is_held_by_switch();
         let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);
         let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
         let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());

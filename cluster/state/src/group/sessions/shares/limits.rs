@@ -11,7 +11,22 @@ use crate::group::{QueueOwner, QueueRules};
 impl Share {
     /// The limits for the next message.
     pub(super) fn limits_within(&self, ceiling: Ceiling) -> QueueLimits {
+        let ceiling = if self.holds_for_members() {
+            ceiling.without_evictions()
+        } else {
+            ceiling
+        };
         ceiling.narrow(self.limits, &self.queue, || self.is_read())
+    }
+
+    /// Tells whether messages wait in memory for particular members. Only parking brings those to the disk.
+    fn holds_for_members(&self) -> bool {
+        !self.returned.waiting().is_empty()
+            && (self.has_affinity() || self.has_parked() || self.returned.has_refusals())
+    }
+
+    pub(super) fn is_evictable(&self, rule: SpillRule) -> bool {
+        rule.packs.is_some() && !self.holds_for_members()
     }
 
     /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
@@ -47,7 +62,7 @@ impl Shares {
                 name: share.text.as_bytes(),
                 lane_of: (share.lanes() > 1).then_some(share.text.as_bytes()),
                 queue: &share.queue,
-                is_evictable: false,
+                is_evictable: share.is_evictable(self.spill_rule),
                 yields: has_waiting && share.limits.overflow() == Overflow::DropOld,
                 is_connected: share.is_read(),
             };

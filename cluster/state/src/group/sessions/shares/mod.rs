@@ -28,6 +28,7 @@ mod slots;
 mod stalls;
 mod summary;
 mod sweep;
+mod switch;
 #[cfg(test)]
 mod tests;
 mod tracks;
@@ -395,12 +396,19 @@ impl Shares {
         let all = self
             .all
             .range::<str, _>((Bound::Included(from), Bound::Unbounded));
-        all.map(|(text, share)| Backlog {
-            is_shared: true,
-            is_lane: share.lane.is_some(),
-            is_connected: share.members.iter().any(|member| member.node.is_some()),
-            since: share.version,
-            ..Backlog::of(text.as_bytes(), &share.queue, &share.limits)
+        all.map(|(text, share)| {
+            let backlog = Backlog {
+                is_shared: true,
+                is_lane: share.lane.is_some(),
+                is_connected: share.is_read(),
+                since: share.version,
+                ..Backlog::of(text.as_bytes(), &share.queue, &share.limits)
+            };
+            if share.is_evictable(self.spill_rule) {
+                backlog.evictable(&share.queue)
+            } else {
+                backlog
+            }
         })
     }
 

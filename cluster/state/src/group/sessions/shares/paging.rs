@@ -11,7 +11,7 @@ use super::share::Share;
 use super::stalls::hangs;
 use super::{Apply, Shares};
 use crate::group::sessions::paging::AHEAD_BYTES_MAX;
-use crate::group::sessions::queue::{Demand, Queue};
+use crate::group::sessions::queue::{Demand, Queue, Room};
 use crate::group::sessions::{Counts, PayloadFiles};
 
 impl Shares {
@@ -34,6 +34,13 @@ impl Shares {
             self.change(text, apply, |_, _| ());
         }
         Some(result)
+    }
+
+    /// Like `Sums::readers`. Takes time in proportion to all shares.
+    pub(in crate::group::sessions) fn readers(&self) -> u64 {
+        let all = self.all.values();
+        all.filter(|one| one.queue.needs_part() && one.is_read())
+            .count() as u64
     }
 
     /// Each queue with its name, and with what its members need.
@@ -72,10 +79,9 @@ impl Share {
     }
 
     /// Tells whether a round would change the queue.
-    pub fn needs_round(&self, rule: SpillRule, now_ms: u64) -> bool {
-        self.queue
-            .has_step(|| self.demand(rule, now_ms), rule, now_ms)
-            || self.parking_step(rule, now_ms).is_some()
+    pub fn needs_round(&self, rule: SpillRule, room: Room, now_ms: u64) -> bool {
+        let demand = || self.queue.within(self.demand(rule, now_ms), room);
+        self.queue.has_step(demand, rule, now_ms) || self.parking_step(rule, now_ms).is_some()
     }
 
     fn demand(&self, rule: SpillRule, now_ms: u64) -> Demand {
@@ -87,6 +93,7 @@ impl Share {
             from,
             size,
             protected_end: from,
+            pins_protected: true,
             has_reader: self.is_read(),
             may_load: self.may_load(rule, now_ms),
             may_expire: true,

@@ -78,7 +78,7 @@ impl Shares {
         for one in record.rights {
             share.rights.insert(one.hash, &one.read_rights);
         }
-        share.lane = record.lane;
+        (share.lane, share.switch) = (record.lane, record.switch.unwrap_or_default());
         for sequence in record.returned {
             share.returned.insert(sequence);
         }
@@ -160,6 +160,7 @@ impl Share {
             new_waiting: self.new_waiting,
             rights: self.rights.records(),
             lane: self.lane,
+            switch: Some(self.switch).filter(|switch| *switch != Default::default()),
         }
     }
 }

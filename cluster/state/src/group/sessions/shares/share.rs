@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,
+    Fate, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy, SlotSwitch,
 };
 use smallvec::SmallVec;
 
@@ -56,6 +56,7 @@ pub(super) struct Share {
     /// The messages that began to wait since the last search for messages to park: see `parking`.
     pub new_waiting: u64,
     pub rights: KnownRights,
+    pub switch: SlotSwitch,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
@@ -114,6 +115,7 @@ impl Share {
             turn: 0,
             assigned_ms: 0,
             new_waiting: 0,
+            switch: SlotSwitch::default(),
             rights: KnownRights::default(),
             keys: OutboxKeys::default(),
             version,
@@ -265,6 +267,7 @@ impl Share {
             self.members[at].full_since_ms = 0;
         }
         for run in &settled.runs {
+            self.prolong_switch(context.now_ms);
             let end = run.first.saturating_add(run.count.into());
             let open = self.members[at].given(run.first).map(|(number, ..)| number);
             let open: SmallVec<[u64; 8]> = open.take_while(|number| *number < end).collect();

@@ -5,16 +5,20 @@ use flotte_proto::{Fate, SpillRule};
 
 use super::share::Share;
 use super::{Apply, Shares};
+use crate::group::sessions::queue::Room;
 
 impl Shares {
-    /// The shares whose queues may hold expired messages, or that have assignments to catch up on.
-    pub fn with_expired(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
+    pub(in crate::group::sessions) fn with_expired(
+        &self,
+        room: Room,
+        now_ms: u64,
+    ) -> impl Iterator<Item = Bytes> {
         let all = self.all.values();
         all.filter(move |share| {
             share.queue.may_hold_expired(now_ms)
                 || share.is_due(now_ms)
                 || share.first_expired(self.spill_rule, now_ms).is_some()
-                || share.needs_round(self.spill_rule, now_ms)
+                || share.needs_round(self.spill_rule, room, now_ms)
         })
         .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
     }

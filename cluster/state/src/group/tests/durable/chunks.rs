@@ -154,7 +154,7 @@ impl Rig {
             let sessions = self.state.sessions();
             let due = DropExpired {
                 clients: sessions.with_expired(0, self.now_ms).0,
-                shares: sessions.shares().with_expired(self.now_ms).collect(),
+                shares: sessions.shares_with_expired(self.now_ms).collect(),
             };
             if due == DropExpired::default() {
                 return;

@@ -5,6 +5,7 @@ mod ceiling;
 mod chunks;
 mod devices;
 mod ended_shares;
+mod evicted_readers;
 mod lanes;
 mod late;
 mod packs;

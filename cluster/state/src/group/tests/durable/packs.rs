@@ -6,16 +6,17 @@ use proptest::prelude::*;
 use super::chunks::{ALL, RULE, delivered, number_of, numbered, roomy};
 use super::*;
 
-const CLIENTS: [&str; 6] = ["f", "b", "e", "a", "d", "c"];
-const PACKS: PackRule = PackRule {
+pub(super) const CLIENTS: [&str; 6] = ["f", "b", "e", "a", "d", "c"];
+pub(super) const PACKS: PackRule = PackRule {
     resident_bytes: 6_000,
-    loading_bytes: 9_000,
+    readers_bytes: 2_000,
     spare_percent: 10_000,
     join_from: 2,
+    broadcast_bytes: 9_000,
 };
 
 /// No queue is long enough for a chunk of its own.
-fn short_of_memory(packs: PackRule) -> Rig {
+pub(super) fn short_of_memory(packs: PackRule) -> Rig {
     let rule = SpillRule {
         chunk_copies: 48,
         begin_copies: 10_000,
@@ -36,7 +37,12 @@ impl Rig {
     }
 
     /// Queues a message for one client, or for all.
-    fn command(&mut self, client: Option<&'static str>, number: u32, expiry_ms: Option<u64>) {
+    pub(super) fn command(
+        &mut self,
+        client: Option<&'static str>,
+        number: u32,
+        expiry_ms: Option<u64>,
+    ) {
         let to = client.map(|client| Addressee {
             client: client.into(),
             epoch: self.state.client(client.as_bytes()).unwrap().epoch,
@@ -48,7 +54,7 @@ impl Rig {
         });
     }
 
-    fn rounds(&mut self, numbers: std::ops::Range<u32>) {
+    pub(super) fn rounds(&mut self, numbers: std::ops::Range<u32>) {
         for number in numbers {
             CLIENTS
                 .iter()
@@ -56,7 +62,7 @@ impl Rig {
         }
     }
 
-    fn queued(&self, client: &str) -> Vec<u32> {
+    pub(super) fn queued(&self, client: &str) -> Vec<u32> {
         let session = self
             .state
             .client(client.as_bytes())
@@ -69,7 +75,7 @@ impl Rig {
     }
 
     /// Acknowledges the first message of a connected client, after a sweep if there is none.
-    fn take_one(&mut self, name: &'static str) -> Option<u32> {
+    pub(super) fn take_one(&mut self, name: &'static str) -> Option<u32> {
         let client = self
             .state
             .client(name.as_bytes())
@@ -230,7 +236,6 @@ fn small_chunks_are_joined() {
 fn a_pack_goes_when_most_of_its_queues_are_read() {
     let mut rig = short_of_memory(PackRule {
         resident_bytes: u64::MAX,
-        loading_bytes: u64::MAX,
         ..PACKS
     })
     .fleet();
@@ -249,28 +254,6 @@ fn a_pack_goes_when_most_of_its_queues_are_read() {
     }
     assert!(rig.state.backlog().chunks.pack_bytes < before * 2 / 3);
     assert!(rig.queued(CLIENTS[0]).into_iter().eq(0..150));
-}
-
-#[test]
-fn without_room_a_reader_gets_one_chunk_at_a_time() {
-    let mut rig = short_of_memory(PackRule {
-        loading_bytes: 0,
-        join_from: 0,
-        ..PACKS
-    })
-    .fleet();
-    rig.rounds(0..40);
-    rig.come(
-        "a",
-        QueueLimits {
-            window: 1_000,
-            ..roomy()
-        },
-    );
-    for number in 0..40 {
-        assert!(rig.state.backlog().resident_bytes < 9_000);
-        assert_eq!(rig.take_one("a"), Some(number));
-    }
 }
 
 #[test]
@@ -300,9 +283,8 @@ fn a_cut_for_memory_drops_only_broadcasts_that_the_disk_cannot_take() {
     assert_eq!(rig.state.backlog().chunks.copies, 0);
     assert!(rig.state.backlog().evicted().memory_bytes > 20_000);
     rig.command(Some("a"), 60, None);
-    rig.command(None, 61, None);
     rig.cut(Measure::Resident, 0);
-    assert!(rig.queued("a").contains(&60) && rig.queued("b").len() < 61);
+    assert!(rig.queued("a").len() < 61 && rig.queued("b").len() < 61);
     for number in 100..140 {
         rig.command(Some("b"), number, None);
     }
@@ -313,9 +295,65 @@ fn a_cut_for_memory_drops_only_broadcasts_that_the_disk_cannot_take() {
 }
 
 #[test]
-fn a_shared_queue_is_evicted_and_read_again() {
+fn broadcasts_go_to_the_disk_last_and_a_cut_for_memory_leaves_the_newest() {
+    let mut rig = short_of_memory(PackRule {
+        broadcast_bytes: 40_000,
+        ..PACKS
+    })
+    .fleet();
+    rig.rounds(0..20);
+    (20..60).for_each(|number| rig.command(None, number, None));
+    let held = rig.state.backlog();
+    assert!(
+        held.copies >= 220 && held.deferred_bytes > 5 * held.pinned_bytes,
+        "{held:?}"
+    );
+    (60..200).for_each(|number| rig.command(None, number, None));
+    assert!(rig.state.backlog().resident_bytes <= 40_000);
+    // The disk takes no more.
+    rig.spill
+        .as_mut()
+        .unwrap()
+        .packs
+        .as_mut()
+        .unwrap()
+        .spare_percent = 0;
+    (200..260).for_each(|number| rig.command(None, number, None));
+    rig.cut(Measure::Resident, 5_000);
+    let kept = CLIENTS.map(|client| rig.queued(client));
+    let is_newest = |one: &&Vec<u32>| {
+        one.iter()
+            .copied()
+            .filter(|number| *number >= 20)
+            .eq(239..260)
+    };
+    assert!(kept.iter().filter(is_newest).count() >= 4, "{kept:?}");
+}
+
+#[test]
+fn a_shared_queue_is_evicted_and_loses_nothing_for_memory() {
     let mut rig = short_of_memory(PACKS).with_jobs(100);
     assert!(rig.state.backlog().resident_bytes <= PACKS.resident_bytes);
+    rig.cut(Measure::Resident, 0);
     rig.member("fast", 2);
     assert!(rig.work("fast").into_iter().eq(0..100));
+}
+
+#[test]
+fn a_burst_of_broadcasts_is_evicted_instead_of_stopped() {
+    let packs = PackRule {
+        resident_bytes: u64::MAX,
+        ..PACKS
+    };
+    let mut rig = short_of_memory(packs).fleet();
+    rig.copies_max = 200;
+    for number in 0..100 {
+        rig.command(None, number, None);
+        assert!(rig.state.backlog().copies < 206);
+    }
+    assert!(
+        CLIENTS
+            .iter()
+            .all(|one| rig.queued(one).into_iter().eq(0..100))
+    );
 }

@@ -45,7 +45,10 @@ impl Bench {
 
     /// Does what the leader's sweep does. Returns whether the share was due.
     fn sweep(&mut self) -> bool {
-        let due = self.shares.with_expired(self.now_ms).next();
+        let due = self
+            .shares
+            .with_expired(crate::group::sessions::queue::Room::ANY, self.now_ms)
+            .next();
         due.map(|text| self.change(|shares, apply| shares.drop_expired(&text, apply)))
             .is_some()
     }

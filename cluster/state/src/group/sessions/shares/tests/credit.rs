@@ -137,6 +137,45 @@ fn slots_count_only_when_the_backlog_without_them_is_gone() {
 }
 
 #[test]
+fn slots_come_to_count_in_a_queue_that_never_empties() {
+    for is_acknowledged in [true, false] {
+        let join = |client| JoinShare {
+            strategy: ShareStrategy::WaitByTopic.into(),
+            ..taking(client, 1, 19)
+        };
+        let mut bench = Bench::with(&[join("d1"), join("d2")]);
+        let send = |bench: &mut Bench, slots: std::ops::Range<u32>| {
+            for slot in slots {
+                let message = Publication {
+                    slot,
+                    qos: 1,
+                    ..Publication::default()
+                };
+                bench.change(|shares, apply| {
+                    shares.enqueue(SHARE.as_bytes(), &message, None, apply)
+                });
+            }
+            ["d1", "d2"].map(|one| bench.held(one, 1).len())
+        };
+        let before = send(&mut bench, 0..2);
+        bench.now_ms += 6_000;
+        assert_eq!(
+            send(&mut bench, 1..8),
+            before,
+            "they must not pass the backlog"
+        );
+        if is_acknowledged {
+            let holder = if before[0] > 0 { "d1" } else { "d2" };
+            bench.settle(holder, 1, 0, 2, Fate::Delivered);
+        } else {
+            bench.now_ms += 4_000;
+        }
+        let after = send(&mut bench, 8..9);
+        assert!(!after.contains(&0) && after[0] + after[1] >= 8, "{after:?}");
+    }
+}
+
+#[test]
 fn ordered_qos_0_displaces_no_job_and_waits_for_no_offline_member() {
     for (is_connected, retain, queued) in [(true, false, 10), (true, true, 20), (false, true, 1)] {
         let mut bench = Bench::with(&[taking("d", 1, 0)]);

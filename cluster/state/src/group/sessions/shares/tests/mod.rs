@@ -124,7 +124,7 @@ impl Bench {
             epoch,
             runs,
             intake,
-            replayed: Vec::new(),
+            ..SettledSession::default()
         };
         self.change(|shares, apply| shares.settle(&settled, apply))
     }

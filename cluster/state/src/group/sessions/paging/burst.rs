@@ -1,0 +1,73 @@
+//! Rounds within an entry. One small message may make very many copies, so a single entry could fill the memory.
+
+use std::io;
+
+use flotte_cluster_base::id::GroupId;
+use flotte_cluster_base::task::long_step;
+use flotte_proto::{GiveWay, Measure};
+
+use crate::group::sessions::{Sessions, Updates};
+
+/// What the rounds within the current entry have done.
+#[derive(Debug, Default)]
+pub(super) struct Burst {
+    /// The number of their files.
+    pub created: u32,
+    /// The last one has freed nothing.
+    is_futile: bool,
+    /// The copies in memory after the last cut.
+    cut_copies: u64,
+    /// The round after the entry reports it.
+    pub failure: Option<io::Error>,
+}
+
+impl Sessions {
+    /// Evicts queues if the next message would find them stopped by the entry's limit of copies, or else cuts them.
+    /// The state stays locked meanwhile.
+    pub(in crate::group) fn evict_for_burst(
+        &mut self,
+        (group, index): (GroupId, u64),
+        now_ms: u64,
+        updates: &mut Updates,
+    ) {
+        while self.is_at_copies_max() && !self.paging.burst.is_futile {
+            let before = self.resident_bytes();
+            let Some(packs) = &mut self.paging.rule.packs else {
+                return;
+            };
+            packs.resident_bytes = packs.resident_bytes.min(before / 8 * 7);
+            packs.broadcast_bytes = packs.broadcast_bytes.min(packs.resident_bytes);
+            let result = long_step(|| self.run_round(group, index, now_ms, updates));
+            self.paging.burst.is_futile = result.is_err() || self.resident_bytes() >= before;
+            self.paging.burst.failure = result.err();
+        }
+        // No stop reaches a queue with chunks.
+        let most = self.paging.burst.cut_copies.max(self.copies_max) + self.copies_max / 4;
+        if self.evicts() && self.resident_copies() > most {
+            let largest = self.sizes(Measure::Resident).largest(0).yielding;
+            let asked = GiveWay {
+                trim_bytes: Some(largest / 8 * 7),
+                measure: Measure::Resident.into(),
+                ..GiveWay::default()
+            };
+            self.trim(&asked, now_ms);
+            self.paging.burst.cut_copies = self.resident_copies();
+        }
+    }
+
+    fn run_round(
+        &mut self,
+        group: GroupId,
+        index: u64,
+        now_ms: u64,
+        updates: &mut Updates,
+    ) -> io::Result<()> {
+        if let Some(mut round) = self.begin_round(group, index, now_ms) {
+            while self.advance_round(&mut round, updates)? {
+                round.run_io()?;
+            }
+            self.paging.burst.created = round.created;
+        }
+        Ok(())
+    }
+}
