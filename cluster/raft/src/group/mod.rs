@@ -1,6 +1,7 @@
 //! A consensus group, as the rest of the node uses it.
 
 mod compaction;
+mod learners;
 mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +19,14 @@ use flotte_cluster_base::replica::{GroupStatus, INDEX_STEP, LogPosition, Propose
 use flotte_cluster_net::Priority;
 use flotte_proto::{RaftRequest, RaftResponse};
 use futures::future::BoxFuture;
+use learners::Learners;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, InitializeError as LibraryInitializeError, LinearizableReadError, RaftError,
 };
 use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, ReadPolicy};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -41,9 +44,6 @@ use crate::status::{
     InitializeError, MembershipError, ReadError, StartError, Stopped, SubmitError, TransferError,
 };
 
-/// A learner that lacks more committed bytes has not caught up, however few entries they are.
-const LEARNER_LAG_BYTES: u64 = 8 << 20;
-
 /// This node's replica of a group. Clones share it.
 #[derive(Clone)]
 pub struct Group {
@@ -57,6 +57,7 @@ struct Inner {
     raft: Raft,
     purges: Purges,
     holds: Holds,
+    learners: Mutex<Learners>,
     inbound: Arc<Inbound>,
     machine: Arc<dyn Machine>,
     snapshots: Arc<GroupSnapshots>,
@@ -270,8 +271,7 @@ impl Group {
         matched.map(|matched| matched.index)
     }
 
-    /// The members that are at most `lag_max` entries behind this leader. A learner must also be near in bytes: once it votes,
-    /// commits may wait until it has fetched the rest.
+    /// The members that are at most `lag_max` entries behind this leader. A learner must also be near in bytes.
     pub fn caught_up(&self, lag_max: u64) -> BTreeSet<NodeId> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -280,8 +280,10 @@ impl Group {
         let membership = metrics.membership_config.membership();
         let is_near = |id: NodeId, index: u64| {
             let journal = &self.inner.host.journal;
-            let lacks_little =
-                || journal.bytes_between(self.id(), index, applied) <= LEARNER_LAG_BYTES;
+            let lacks_little = || {
+                let lag_bytes = journal.bytes_between(self.id(), index, applied);
+                self.inner.learners.lock().is_near(id, index, lag_bytes)
+            };
             index + lag_max >= last
                 && (membership.voter_ids().any(|voter| voter == id) || lacks_little())
         };

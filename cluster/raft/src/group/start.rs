@@ -82,6 +82,7 @@ impl Inner {
             raft,
             purges,
             holds,
+            learners: Default::default(),
             progress,
             status,
             urgent,

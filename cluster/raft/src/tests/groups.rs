@@ -153,7 +153,7 @@ async fn a_learner_that_lacks_a_few_large_entries_has_not_caught_up() {
     group.add_learner(NodeId(2), cluster.info(2)).await.unwrap();
     becomes(true).await;
     cluster.kill(2).await;
-    for _ in 0..40 {
+    for _ in 0..4 {
         cluster.propose(&"x".repeat(256 << 10)).await;
     }
     becomes(false).await;
