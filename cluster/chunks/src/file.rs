@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::num::NonZero;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -220,12 +221,17 @@ impl ChunkFile {
         }
     }
 
-    /// Lets the kernel read the file in the background.
-    pub fn read_ahead(&self) {
+    /// Lets the kernel read a part of the file in the background.
+    pub fn read_ahead(&self, offset: u32, bytes: u32) {
         if self.0.folder.path.is_some()
             && let Ok(file) = File::open(self.path())
         {
-            let _ = fadvise(&file, 0, None, Advice::WillNeed);
+            let _ = fadvise(
+                &file,
+                offset.into(),
+                NonZero::new(bytes.into()),
+                Advice::WillNeed,
+            );
         }
     }
 

@@ -36,6 +36,8 @@ pub(super) struct Packing {
     stage: Stage,
     /// The chunks that come back into memory, the next one last.
     wanted: Vec<(QueueName, Arc<Chunk>)>,
+    /// The disk has been told of them.
+    is_reading: bool,
     /// The queue whose small chunks are wanted. It is evicted next.
     joining: Option<QueueName>,
     /// What is left to encode of the current queue, the next one last.
@@ -127,9 +129,14 @@ impl Sessions {
         };
         while round.io.is_none() {
             let packing = &mut round.packing;
-            if let Some((_, chunk)) = packing.wanted.last() {
+            if let Some(((_, chunk), later)) = packing.wanted.split_last() {
                 match round.content.take() {
-                    None => round.io = Some(Io::Read(Arc::clone(chunk), None)),
+                    None => {
+                        let is_first = !std::mem::replace(&mut packing.is_reading, true);
+                        let later = later.iter().rev().take_while(|_| is_first);
+                        let later = Vec::from_iter(later.map(|(_, chunk)| Arc::clone(chunk)));
+                        round.io = Some(Io::Read(Arc::clone(chunk), later));
+                    }
                     Some(copies) => self.unpack_wanted(copies, round, updates),
                 }
             } else if packing.pack.bytes >= self.full_pack_bytes() {
@@ -284,6 +291,7 @@ impl Sessions {
         let Some((name, chunk)) = round.packing.wanted.pop() else {
             return;
         };
+        round.packing.is_reading = !round.packing.wanted.is_empty();
         self.page_queue(
             &name,
             round.now_ms,

@@ -52,8 +52,8 @@ pub struct Round {
 #[derive(Debug)]
 pub(super) enum Io {
     Write(Vec<ChunkFile>),
-    /// With the chunk that will be read next.
-    Read(Arc<Chunk>, Option<Arc<Chunk>>),
+    /// With the chunks that will be read next. The disk reads them side by side.
+    Read(Arc<Chunk>, Vec<Arc<Chunk>>),
 }
 
 /// What a step has done with the current queue.
@@ -210,9 +210,8 @@ impl Round {
             // After a failure the chunk stays in memory, and no snapshot succeeds without it.
             Some(Io::Write(files)) => files.iter().for_each(|file| drop(file.flush())),
             Some(Io::Read(chunk, next)) => {
+                next.iter().for_each(|next| next.read_ahead());
                 self.content = Some(chunk.load()?);
-                next.filter(|next| next.packed.is_none())
-                    .inspect(|next| next.file.read_ahead());
             }
             None => {}
         }
@@ -229,7 +228,7 @@ impl Round {
         match shares.parking_step(text, self.now_ms) {
             Some(step) if self.queue_effort < PARKING_EFFORT_MAX => {
                 if let (ParkingStep::Unpark(_, chunk), None) = (&step, &self.content) {
-                    self.io = Some(Io::Read(Arc::clone(chunk), None));
+                    self.io = Some(Io::Read(Arc::clone(chunk), Vec::new()));
                 } else {
                     let (content, created) =
                         (self.content.take().unwrap_or_default(), self.created);
@@ -307,9 +306,8 @@ impl Round {
     }
 
     fn ask(&mut self, queue: &Queue, number: usize) -> Progress {
-        self.io = queue
-            .chunk(number)
-            .map(|chunk| Io::Read(chunk, queue.chunk(number + 1)));
+        let next = queue.chunk(number + 1).filter(|next| next.packed.is_none());
+        self.io = (queue.chunk(number)).map(|chunk| Io::Read(chunk, Vec::from_iter(next)));
         Progress::GoesOn
     }
 

@@ -102,6 +102,14 @@ impl Chunk {
         self.decode(self.content(ChunkFile::load)?)
     }
 
+    /// Lets the kernel read the content in the background.
+    pub fn read_ahead(&self) {
+        match &self.packed {
+            Some(Packed { place, .. }) => self.file.read_ahead(place.offset, place.bytes),
+            None => self.file.read_ahead(0, self.file.id().bytes),
+        }
+    }
+
     fn content(
         &self,
         read: fn(&ChunkFile) -> io::Result<Option<Bytes>>,
