@@ -163,7 +163,20 @@ impl Config {
     pub fn topic_alias_maximum(&self, listener: &listener::Config) -> u16 {
         listener
             .topic_alias_maximum
-            .unwrap_or(self.mqtt.topic_alias_maximum)
+            .unwrap_or(self.mqtt.topic_alias_limit())
+    }
+
+    /// How many of them CONNACK offers to a session with this expiry.
+    pub fn offered_topic_aliases(&self, listener: &listener::Config, expiry_s: u32) -> u16 {
+        let is_set = listener
+            .topic_alias_maximum
+            .or(self.mqtt.topic_alias_maximum)
+            .is_some();
+        if is_set || expiry_s == 0 {
+            self.topic_alias_maximum(listener)
+        } else {
+            0
+        }
     }
 }
 

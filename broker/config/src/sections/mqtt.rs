@@ -45,8 +45,9 @@ section! {
         server_keep_alive_s: Option<u16> = None, in 1..=65_535;
         /// How many QoS 1 and 2 publishes a client may have in flight to the broker.
         receive_maximum: u16 = 1024, in 1..=65_535;
-        /// How many topic aliases a client may use; 0: none.
-        topic_alias_maximum: u16 = 64;
+        /// How many topic aliases a client may use; 0: none. Unset: 64, but CONNACK offers none to a durable session. Some libraries
+        /// repeat a PUBLISH with the alias of their previous connection, and are then disconnected for ever.
+        topic_alias_maximum: Option<u16> = None;
         /// The highest QoS.
         max_qos: QoS = QoS::ExactlyOnce;
         /// Whether messages are retained.
@@ -91,6 +92,11 @@ section! {
 }
 
 impl Config {
+    /// `topic_alias_maximum`, or its default.
+    pub fn topic_alias_limit(&self) -> u16 {
+        self.topic_alias_maximum.unwrap_or(64)
+    }
+
     /// Whether a client's own publish or will to this topic is refused (0x87).
     pub fn refuses_topic(&self, topic: &TopicName) -> bool {
         if !topic.starts_with_dollar() || is_state_of_a_bridge(topic) {

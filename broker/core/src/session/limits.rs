@@ -30,14 +30,14 @@ impl Limits {
         let outbound = OutboundConfig {
             queue_qos0_offline: session.queue_qos0,
             inflight_max: session.inflight_limit(),
-            topic_alias_max: mqtt.topic_alias_maximum,
+            topic_alias_max: mqtt.topic_alias_limit(),
             ..OutboundConfig::default()
         };
         let mut limits = Limits {
             outbound: Arc::new(outbound),
             inbound: InboundConfig {
                 receive_maximum: mqtt.receive_maximum,
-                topic_alias_maximum: mqtt.topic_alias_maximum,
+                topic_alias_maximum: mqtt.topic_alias_limit(),
             },
             queue: QueueLimits {
                 qos0: session.queue_qos0,

@@ -67,7 +67,7 @@ impl Admitted {
                 self.client.as_byte_str().clone(),
             ));
         }
-        let aliases = shared.config.topic_alias_maximum(listener);
+        let aliases = shared.config.offered_topic_aliases(listener, self.expiry_s);
         if aliases > 0 {
             properties.push(Property::TopicAliasMaximum(aliases));
         }
