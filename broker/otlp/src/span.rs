@@ -189,11 +189,9 @@ impl Span {
         let span = Span::of(&copy.message);
         match void {
             None => span.handle_enqueued(copy.qos, session::Outcome::Queued),
-            Some(Settled::Delivered | Settled::Written | Settled::Received | Settled::Withheld) => {
-                span.end(Outcome::Duplicate)
-            }
             Some(Settled::Expired) => span.end(Outcome::Expired),
             Some(Settled::Dropped(reason)) => span.end(Outcome::Dropped(reason)),
+            Some(_) => span.end(Outcome::Duplicate),
         }
     }
 

@@ -298,6 +298,14 @@ impl DurableSession {
         });
     }
 
+    /// Proposes the outcomes so far at once, and tells `watcher` this sequence number when they are committed.
+    pub fn await_record(&self, sequence: u64, watcher: &Weak<dyn QueueWatcher>) {
+        self.incarnation.acks.add(self.group, |acks| {
+            acks.handle_awaited(self.key(), sequence, watcher);
+            Due::Now
+        });
+    }
+
     /// Like [`DurableSession::settle`], for outcomes that may wait for the next lazy sync.
     pub fn settle_lazily(&self, settled: &[(u64, Fate)], watcher: &Weak<dyn QueueWatcher>) {
         // The copies stay in the queue meanwhile. They must be only a small part of its limits, which a reload can change.

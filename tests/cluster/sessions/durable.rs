@@ -440,3 +440,64 @@ fn qos_2_messages_behind_a_full_window_expire_before_a_takeover() {
         assert!(!back.take("lasting").await.dup());
     });
 }
+
+/// The node dies before its next batch of acknowledgements.
+#[test]
+fn an_expired_qos_2_message_does_not_follow_a_newer_one_after_a_crash() {
+    block_on(async {
+        let mut node = Launch::new("skipped").start();
+        let narrow = props()
+            .u32(prop::SESSION_EXPIRY, 300)
+            .u16(prop::RECEIVE_MAXIMUM, 4);
+        let packet = connect("s").resume().props(narrow);
+        let mut client = reconnect(node.mqtt(), Version::V5, packet.clone()).await;
+        client.subscribe("t", 2).await;
+        say(node.mqtt(), "t", 1, &["a", "b", "c", "d"]).await;
+        let mut publisher = reconnect(node.mqtt(), Version::V5, connect("p")).await;
+        let short = props().u32(prop::MESSAGE_EXPIRY, 1);
+        publisher
+            .publish(publish("t").qos2(1).payload("old").props(short))
+            .await;
+        publisher.publish(publish("t").qos2(2).payload("new")).await;
+        let window = look_at(&mut client, &["a", "b", "c", "d"]).await;
+        // Nothing shows the expiry of a message within the window.
+        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        client.acknowledge(&window[0]).await;
+        look_at(&mut client, &["new"]).await;
+        node.kill9();
+        node.restart();
+        let mut back = reconnect(node.mqtt(), Version::V5, packet).await;
+        loop {
+            let message = back.recv_publish().await;
+            assert_ne!(message.payload(), b"old");
+            if message.payload() == b"new" {
+                break;
+            }
+            back.acknowledge(&message).await;
+        }
+    });
+}
+
+/// Paho for Java repeats an open PUBLISH with the alias of its previous connection.
+#[test]
+fn a_durable_session_is_offered_topic_aliases_only_if_they_are_configured() {
+    let plain = Launch::new("plain");
+    let configured = Launch::new("configured").env("FLOTTE_MQTT__TOPIC_ALIAS_MAXIMUM", 64);
+    for (launch, wanted) in [(plain, None), (configured, Some(64))] {
+        block_on(async {
+            let node = launch.start();
+            let offer = |client: &Client| client.connack().int_prop(prop::TOPIC_ALIAS_MAXIMUM);
+            let mut live = reconnect(node.mqtt(), Version::V5, connect("live")).await;
+            let mut lasting = come(node.mqtt(), Version::V5, "lasting").await;
+            assert_eq!((offer(&live), offer(&lasting)), (Some(64), wanted));
+            live.subscribe("t", 1).await;
+            for topic in ["t", ""] {
+                let alias = props().u16(prop::TOPIC_ALIAS, 64);
+                lasting
+                    .publish(publish(topic).qos1(1).payload("x").props(alias))
+                    .await;
+                live.take("x").await;
+            }
+        });
+    }
+}

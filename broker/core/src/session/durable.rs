@@ -173,13 +173,16 @@ impl Durable {
             return;
         }
         let may_linger = settled.iter().all(|(_, one)| *one == Settled::Written);
-        let with_fate = |(at, settled): (u64, Settled)| (at, self.session.fit(fate_of(settled)));
-        let fates = Vec::from_iter(settled.into_iter().map(with_fate));
+        let with_fate = |(at, one): &(u64, Settled)| Some((*at, self.session.fit(fate_of(*one)?)));
+        let fates = Vec::from_iter(settled.iter().filter_map(with_fate));
         let watcher = Arc::downgrade(&self.watcher);
         if may_linger {
             self.session.settle_lazily(&fates, &watcher);
         } else {
             self.session.settle(&fates, &watcher);
+        }
+        for (sequence, _) in settled.iter().filter(|(_, one)| *one == Settled::Awaited) {
+            self.session.await_record(*sequence, &watcher);
         }
     }
 
@@ -294,8 +297,9 @@ impl Session {
     }
 }
 
-fn fate_of(settled: Settled) -> Fate {
-    match settled {
+fn fate_of(settled: Settled) -> Option<Fate> {
+    Some(match settled {
+        Settled::Awaited => return None,
         Settled::Delivered | Settled::Written => Fate::Delivered,
         Settled::Received => Fate::Received,
         Settled::Withheld => Fate::Withheld,
@@ -305,5 +309,5 @@ fn fate_of(settled: Settled) -> Fate {
         Settled::Dropped(DropReason::Denied) => Fate::Denied,
         Settled::Dropped(DropReason::Undeliverable) => Fate::Undeliverable,
         Settled::Dropped(_) => Fate::Invalid,
-    }
+    })
 }

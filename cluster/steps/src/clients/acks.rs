@@ -63,6 +63,14 @@ struct Runs {
     confirms: Vec<Confirm>,
 }
 
+impl Runs {
+    fn notify(&mut self, sequence: u64, watcher: &Weak<dyn QueueWatcher>) {
+        let received = &mut self.received;
+        let (sequences, _) = received.get_or_insert_with(|| (Vec::new(), Weak::clone(watcher)));
+        sequences.push(sequence);
+    }
+}
+
 impl Acks {
     /// Records message outcomes for a connection, which may send `window` messages ahead of its group. Returns true if the batch
     /// must be proposed at once.
@@ -81,15 +89,25 @@ impl Acks {
         for (sequence, fate) in settled {
             SettledRun::append(&mut runs.runs, *sequence, *fate);
             if matches!(fate, Fate::Received | Fate::Withheld) {
-                let received = &mut runs.received;
-                let (sequences, _) =
-                    received.get_or_insert_with(|| (Vec::new(), Weak::clone(watcher)));
-                sequences.push(*sequence);
+                runs.notify(*sequence, watcher);
                 is_urgent = true;
             }
         }
         self.runs += runs.runs.len() - before;
         is_urgent || self.runs >= RUNS_MAX
+    }
+
+    /// Records that a connection waits for the commit of a copy's outcome, which this batch or an earlier one holds.
+    pub fn handle_awaited(
+        &mut self,
+        key: QueueKey,
+        sequence: u64,
+        watcher: &Weak<dyn QueueWatcher>,
+    ) {
+        self.queues
+            .entry(key)
+            .or_default()
+            .notify(sequence, watcher);
     }
 
     /// Tells whether so few outcomes of a queue are pending that they may wait for [`GATHER_LAZY`].

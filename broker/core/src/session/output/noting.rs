@@ -69,9 +69,9 @@ impl Output {
     pub(super) fn note_settled(&mut self, settled: &[(u64, Settled)]) {
         for (_, fate) in settled {
             match fate {
-                Settled::Delivered | Settled::Written | Settled::Received | Settled::Withheld => {}
                 Settled::Expired => self.notes().skipped(None),
                 Settled::Dropped(reason) => self.notes().skipped(Some(*reason)),
+                _ => {}
             }
         }
     }

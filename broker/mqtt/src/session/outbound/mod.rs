@@ -327,6 +327,7 @@ impl Outbound {
     }
 
     fn send_next_reliable(&mut self, now_ms: u64, dst: &mut BytesMut, tally: &mut Tally) -> bool {
+        self.pause_for_skips(now_ms);
         if !self.may_send_front() {
             return false;
         }
@@ -398,6 +399,7 @@ impl Outbound {
                 first.delivery.qos == QoS::AtMostOnce && first.delivery.message.is_ordered;
             (needs_no_window || self.window_allows() && self.is_id_free(first))
                 && !self.queue.is_behind_qos0(first)
+                && !self.is_paused_for_skips()
         })
     }
 

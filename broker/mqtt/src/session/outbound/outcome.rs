@@ -76,6 +76,8 @@ pub enum Settled {
     Received,
     /// QoS 2: a previous connection may have sent the copy, and this one must not. It goes on like `Received`, to free its packet id.
     Withheld,
+    /// No outcome: sending waits until the cluster has recorded the earlier outcome of this copy. See `Outbound::handle_recorded`.
+    Awaited,
     Expired,
     Dropped(DropReason),
 }

@@ -15,6 +15,7 @@ use crate::packet::{PacketId, QoS};
 use crate::reason::ReasonCode;
 use crate::session::message::Delivery;
 use crate::session::tally::Tally;
+use crate::topic::TopicName;
 
 /// No more stored copies are requested while this many wait for the window.
 const AHEAD: usize = 64;
@@ -35,6 +36,7 @@ pub(super) struct StoredHalf {
     settled: Vec<(u64, Settled)>,
     /// The outcomes of the QoS 2 copies that are released instead of being sent again. The window bounds them.
     withheld: BTreeMap<u64, Settled>,
+    skips: Option<Box<Skips>>,
     /// The number of copies enqueued but not sent.
     pub(super) waiting: usize,
     /// One past the last sequence enqueued.
@@ -46,6 +48,17 @@ pub(super) struct StoredHalf {
     /// Sending has stopped, and `end_stored` has reported how far it got.
     is_ended: bool,
     is_traced: bool,
+}
+
+/// The QoS 2 copies that were skipped as expired or outdated, until the cluster has recorded that. If this node died meanwhile, the
+/// next one would send them, because they may have been sent. So a later copy on one of their topics must wait.
+#[derive(Debug, Default)]
+struct Skips {
+    /// At most [`AHEAD`].
+    topics: BTreeSet<TopicName>,
+    last_sequence: u64,
+    /// Sending has paused.
+    is_awaited: bool,
 }
 
 impl Outbound {
@@ -225,6 +238,44 @@ impl Outbound {
         }
     }
 
+    /// Settles a stored copy that was never sent, and whose outcome the next connection could not tell.
+    fn skip_unsent(&mut self, waiting: &Waiting, settled: Settled) {
+        self.settle(waiting.sequence, settled);
+        let is_qos2 = waiting.delivery.qos == QoS::ExactlyOnce;
+        if let Some(stored) = self.stored.as_mut().filter(|_| is_qos2) {
+            let skips = stored.skips.get_or_insert_default();
+            skips
+                .topics
+                .insert(waiting.delivery.message.topic.compact());
+            skips.last_sequence = waiting.sequence;
+        }
+    }
+
+    /// Pauses sending if the first waiting copy must not pass the [`Skips`].
+    pub(super) fn pause_for_skips(&mut self, now_ms: u64) {
+        let Some(stored) = self.stored.as_deref_mut() else {
+            return;
+        };
+        let Some(skips) = stored.skips.as_mut().filter(|skips| !skips.is_awaited) else {
+            return;
+        };
+        let would_pass = |first: &Waiting| {
+            let message = &first.delivery.message;
+            first.void.is_none()
+                && !message.is_expired(now_ms)
+                && skips.topics.contains(&message.topic)
+        };
+        if skips.topics.len() >= AHEAD || self.queue.front().is_some_and(would_pass) {
+            skips.is_awaited = true;
+            stored.settled.push((skips.last_sequence, Settled::Awaited));
+        }
+    }
+
+    pub(super) fn is_paused_for_skips(&self) -> bool {
+        let skips = self.stored.as_ref().and_then(|one| one.skips.as_ref());
+        skips.is_some_and(|skips| skips.is_awaited)
+    }
+
     /// Settles a stored copy after the client's last acknowledgement. That does not prove that a withheld copy has arrived.
     pub(super) fn complete_stored(&mut self, sequence: u64) {
         let withheld = self
@@ -240,8 +291,16 @@ impl Outbound {
         stored.map_or(Vec::new(), |stored| std::mem::take(&mut stored.settled))
     }
 
-    /// Sends PUBREL for these QoS 2 copies, after the cluster has recorded their PUBREC. [MQTT-4.3.3-4]
+    /// Sends PUBREL for these QoS 2 copies, after the cluster has recorded their PUBREC [MQTT-4.3.3-4]. It also ends the pause after
+    /// [`Settled::Awaited`].
     pub fn handle_recorded(&mut self, sequences: &[u64], dst: &mut BytesMut) -> Tally {
+        if let Some(stored) = &mut self.stored {
+            // Outcomes are recorded in their order.
+            let last = sequences.iter().max();
+            stored
+                .skips
+                .take_if(|skips| last >= Some(&skips.last_sequence));
+        }
         let mut tally = Tally::default();
         for sequence in sequences {
             if let Some(id) = self.flight.handle_recorded(*sequence) {
@@ -308,11 +367,13 @@ impl Outbound {
             *tally += self.write_pubrel(id, ReasonCode::Success, dst);
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Released);
+        } else if !is_begun && waiting.void == Some(Settled::Delivered) {
+            self.skip_unsent(&waiting, Settled::Delivered);
         } else if let Some(settled) = waiting.void {
             self.skip_stored(sequence, is_begun, settled);
         } else if !is_begun && waiting.delivery.message.is_expired(now_ms) {
             // [MQTT-3.3.2-5]
-            self.settle(sequence, Settled::Expired);
+            self.skip_unsent(&waiting, Settled::Expired);
         } else if qos == QoS::AtMostOnce && stage == Stage::Repeated {
             // At most once: a previous connection may have sent the copy.
             self.settle(sequence, Settled::Delivered);
@@ -364,7 +425,6 @@ mod tests {
     use crate::session::DropReason;
     use crate::session::message::testing::Tag;
     use crate::session::{Message, OutboundConfig, Peer};
-    use crate::topic::TopicName;
 
     struct Bench(Outbound, BytesMut);
 
@@ -528,6 +588,32 @@ mod tests {
         answer(&mut bench);
         answer(&mut bench);
         assert_eq!(bench.written(), ["b/2*", "rel 9"]);
+    }
+
+    #[test]
+    fn a_qos_2_copy_waits_until_the_skipped_ones_of_its_topic_are_recorded() {
+        let mut bench = Bench::new(9);
+        let mut other = copy("other", 2);
+        Arc::get_mut(&mut other.message).unwrap().topic = "u".try_into().unwrap();
+        bench.put(0, Stage::New, copy("old", 2));
+        bench.put(1, Stage::New, other);
+        bench.put(2, Stage::New, copy("old", 2));
+        bench.put(3, Stage::New, copy("new", 2));
+        bench.send();
+        assert_eq!(bench.written(), ["other/2"]);
+        assert!(!bench.0.wants_write());
+        let settled = [
+            (0, Settled::Expired),
+            (2, Settled::Expired),
+            (2, Settled::Awaited),
+        ];
+        assert_eq!(bench.0.take_settled(), settled);
+        bench.ack(|out, dst| out.handle_recorded(&[1], dst));
+        bench.send();
+        assert!(bench.written().is_empty());
+        bench.ack(|out, dst| out.handle_recorded(&[2], dst));
+        bench.send();
+        assert_eq!(bench.written(), ["new/4"]);
     }
 
     #[test]

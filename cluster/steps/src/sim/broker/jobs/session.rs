@@ -336,7 +336,7 @@ impl Process {
             Settled::Received => (sequence, Fate::Received),
             Settled::Withheld => (sequence, Fate::Withheld),
             Settled::Dropped(_) => (sequence, Fate::Denied),
-            Settled::Expired => unreachable!("no job expires"),
+            Settled::Expired | Settled::Awaited => unreachable!("no job expires"),
         };
         let settled = session.outbound.take_settled().into_iter();
         let fates: Vec<(u64, Fate)> = settled.map(fate).collect();
