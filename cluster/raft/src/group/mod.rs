@@ -281,8 +281,11 @@ impl Group {
         let is_near = |id: NodeId, index: u64| {
             let journal = &self.inner.host.journal;
             let lacks_little = || {
-                let lag_bytes = journal.bytes_between(self.id(), index, applied);
-                self.inner.learners.lock().is_near(id, index, lag_bytes)
+                let bytes_after = |index: u64| journal.bytes_between(self.id(), index, applied);
+                self.inner
+                    .learners
+                    .lock()
+                    .is_near(id, index, Instant::now(), bytes_after)
             };
             index + lag_max >= last
                 && (membership.voter_ids().any(|voter| voter == id) || lacks_little())
