@@ -166,17 +166,9 @@ impl Config {
             .unwrap_or(self.mqtt.topic_alias_limit())
     }
 
-    /// How many of them CONNACK offers to a session with this expiry.
-    pub fn offered_topic_aliases(&self, listener: &listener::Config, expiry_s: u32) -> u16 {
-        let is_set = listener
-            .topic_alias_maximum
-            .or(self.mqtt.topic_alias_maximum)
-            .is_some();
-        if is_set || expiry_s == 0 {
-            self.topic_alias_maximum(listener)
-        } else {
-            0
-        }
+    /// Tells whether the operator has set that number.
+    pub fn sets_topic_aliases(&self, listener: &listener::Config) -> bool {
+        listener.topic_alias_maximum.is_some() || self.mqtt.topic_alias_maximum.is_some()
     }
 }
 

@@ -490,6 +490,8 @@ fn a_durable_session_is_offered_topic_aliases_only_if_they_are_configured() {
             let mut live = reconnect(node.mqtt(), Version::V5, connect("live")).await;
             let mut lasting = come(node.mqtt(), Version::V5, "lasting").await;
             assert_eq!((offer(&live), offer(&lasting)), (Some(64), wanted));
+            let resuming = reconnect(node.mqtt(), Version::V5, connect("resuming").resume()).await;
+            assert_eq!(offer(&resuming), wanted);
             live.subscribe("t", 1).await;
             for topic in ["t", ""] {
                 let alias = props().u16(prop::TOPIC_ALIAS, 64);

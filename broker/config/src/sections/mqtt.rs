@@ -45,8 +45,8 @@ section! {
         server_keep_alive_s: Option<u16> = None, in 1..=65_535;
         /// How many QoS 1 and 2 publishes a client may have in flight to the broker.
         receive_maximum: u16 = 1024, in 1..=65_535;
-        /// How many topic aliases a client may use; 0: none. Unset: 64, but CONNACK offers none to a durable session. Some libraries
-        /// repeat a PUBLISH with the alias of their previous connection, and are then disconnected for ever.
+        /// How many topic aliases a client may use; 0: none. Unset: 64, but CONNACK offers them only with Clean Start and without a
+        /// session expiry. Some libraries repeat a PUBLISH with the alias of their previous connection, and are then disconnected for ever.
         topic_alias_maximum: Option<u16> = None;
         /// The highest QoS.
         max_qos: QoS = QoS::ExactlyOnce;

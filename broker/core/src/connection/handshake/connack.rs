@@ -67,8 +67,10 @@ impl Admitted {
                 self.client.as_byte_str().clone(),
             ));
         }
-        let aliases = shared.config.offered_topic_aliases(listener, self.expiry_s);
-        if aliases > 0 {
+        let aliases = shared.config.topic_alias_maximum(listener);
+        // A client that keeps its session may repeat a PUBLISH with the alias of its previous connection.
+        let may_repeat = self.expiry_s > 0 || !self.connect.clean_start;
+        if aliases > 0 && (!may_repeat || shared.config.sets_topic_aliases(listener)) {
             properties.push(Property::TopicAliasMaximum(aliases));
         }
         if !config.wildcard_available {
