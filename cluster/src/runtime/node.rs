@@ -126,6 +126,10 @@ impl Disk {
         self.has_full_groups.load(Ordering::Relaxed)
     }
 
+    pub fn full_groups(&self) -> Vec<GroupId> {
+        self.full_groups.read().clone()
+    }
+
     /// Tells whether this node must give a group no new data.
     pub fn is_full_for(&self, group: GroupId) -> bool {
         self.is_full() || self.has_full_groups() && self.full_groups.read().contains(&group)

@@ -2,6 +2,7 @@
 //! queues. Every replica follows them, so a new leader knows their growth at once.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use hashbrown::HashMap;
 
 use super::ages::Ages;
 use super::growth::Growth;
+use super::words;
 use crate::context::outlook::Pressure;
 use crate::erased;
 
@@ -40,10 +42,11 @@ pub(super) struct Group {
 pub(super) struct Found {
     /// The most urgent comes first. Empty unless this node leads the group.
     pub(super) urgent: Vec<Urgent>,
-    /// The name and the bytes of the largest queue, and whether it is shared.
-    pub(super) largest: Option<(u64, String, bool)>,
+    /// The bytes and the owner of the largest queue without lanes.
+    pub(super) largest: Option<(u64, String)>,
     /// The same among the queues that do not lie on disk.
-    pub(super) largest_in_memory: Option<(u64, String, bool)>,
+    pub(super) largest_in_memory: Option<(u64, String)>,
+    pub(super) lanes: Wholes,
     /// The drops since the previous look. 0 unless this node leads the group.
     pub(super) dropped: u64,
     /// The rate of those drops in offline sessions and shared queues.
@@ -52,12 +55,27 @@ pub(super) struct Found {
     pub(super) ages: Ages,
 }
 
+/// The queues with lanes by their owners: all their bytes, and those that do not lie on disk.
+#[derive(Default)]
+pub(super) struct Wholes(BTreeMap<String, (u64, u64)>);
+
+/// What a look knows about the other groups and nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Around<'a> {
+    /// Those of the nodes with a replica of the group.
+    pub(super) pressures: &'a [&'a Pressure],
+    /// Of all local groups.
+    pub(super) wholes: &'a Wholes,
+}
+
 /// A queue that grows or has just overflowed.
 #[derive(Debug, Clone)]
 pub(super) struct Urgent {
     pub(super) backlog: Backlog,
     pub(super) is_lane: bool,
     pub(super) is_overflowing: bool,
+    /// The node whose limit of all backlogs is the fullest.
+    pub(super) node: Option<String>,
     /// Its drops since the previous look.
     pub(super) dropped: u64,
 }
@@ -84,12 +102,11 @@ impl Group {
         (self.found.dropped, self.found.unattended_dropped_per_s) = (0, 0.0);
     }
 
-    /// Looks at the queues, which `visit` hands over. `pressures` are those of the nodes with a replica of the group.
-    /// `time_ms` is its state time.
+    /// Looks at the queues, which `visit` hands over. `time_ms` is the state time of the group.
     pub(super) fn look(
         &mut self,
         copies: GroupCopies,
-        pressures: &[&Pressure],
+        around: Around<'_>,
         (now, time_ms): (Instant, u64),
         visit: impl FnOnce(&mut dyn FnMut(Queue<'_>)),
     ) {
@@ -97,11 +114,10 @@ impl Group {
         let before = self.seen.replace((copies, now)).filter(|_| copies.is_led);
         let span_s = before.map_or(1.0, |(_, at)| (now - at).as_secs_f64().max(0.1));
         let mut found = Found::default();
+        let tight = around.pressures.iter().filter(|one| one.tight.is_some());
+        let fullest = tight.max_by_key(|one| one.percent);
         visit(&mut |queue: Queue<'_>| {
-            note_size(&mut found.largest, &queue);
-            if !queue.is_on_disk {
-                note_size(&mut found.largest_in_memory, &queue);
-            }
+            found.note_size(&queue);
             if copies.is_led {
                 found.ages.add(&queue, time_ms);
             }
@@ -117,9 +133,9 @@ impl Group {
                 .or_insert_with(|| Trend::new(&queue, now));
             let dropped = trend.observe(&queue, now) * u64::from(before.is_some());
             if dropped > 0 {
-                trend.overflow = Some((now, binding(&queue, pressures)));
+                trend.overflow = Some((now, binding(&queue, fullest.and_then(|one| one.tight))));
             }
-            let outlook = trend.outlook(&queue, pressures, now);
+            let outlook = trend.outlook(&queue, around, now);
             // A queue whose session ends first will never be full.
             let is_reached = |left_s: u64| {
                 queue
@@ -140,6 +156,7 @@ impl Group {
                 backlog,
                 is_lane: queue.is_lane,
                 is_overflowing: trend.overflow.is_some(),
+                node: fullest.and_then(|one| one.node.clone()),
                 dropped,
             });
         });
@@ -150,7 +167,54 @@ impl Group {
     }
 }
 
+impl Wholes {
+    pub(super) fn of<'a>(groups: impl Iterator<Item = &'a Group>) -> Self {
+        let mut all = Self::default();
+        for (owner, sizes) in groups.flat_map(|group| &group.found.lanes.0) {
+            all.add(owner.clone(), *sizes);
+        }
+        all
+    }
+
+    /// The bytes and the owner of the queue that counts most against a limit.
+    pub(super) fn largest(&self, limit: BacklogLimit) -> Option<(u64, String)> {
+        let sized = self.0.iter().map(|(owner, (all, in_memory))| match limit {
+            BacklogLimit::Memory => (*in_memory, owner.clone()),
+            _ => (*all, owner.clone()),
+        });
+        sized.max()
+    }
+
+    fn add(&mut self, owner: String, (all, in_memory): (u64, u64)) {
+        let sum = self.0.entry(owner).or_default();
+        *sum = (sum.0 + all, sum.1 + in_memory);
+    }
+
+    fn bytes_of(&self, queue: &Queue<'_>) -> u64 {
+        let whole = queue
+            .is_lane
+            .then(|| self.0.get(&owner_of(queue)))
+            .flatten();
+        whole.map_or(0, |(all, _)| *all).max(queue.bytes)
+    }
+}
+
 impl Found {
+    fn note_size(&mut self, queue: &Queue<'_>) {
+        let in_memory = queue.bytes * u64::from(!queue.is_on_disk);
+        if queue.is_lane {
+            return self.lanes.add(owner_of(queue), (queue.bytes, in_memory));
+        }
+        for (largest, bytes) in [
+            (&mut self.largest, queue.bytes),
+            (&mut self.largest_in_memory, in_memory),
+        ] {
+            if largest.as_ref().map_or(0, |largest| largest.0) < bytes {
+                *largest = Some((bytes, owner_of(queue)));
+            }
+        }
+    }
+
     fn add(&mut self, one: Urgent) {
         self.dropped += one.dropped;
         if one.backlog.shared || !one.backlog.connected {
@@ -188,7 +252,7 @@ impl Trend {
     fn outlook(
         &self,
         queue: &Queue<'_>,
-        pressures: &[&Pressure],
+        around: Around<'_>,
         now: Instant,
     ) -> Option<(u64, BacklogLimit)> {
         if let Some((_, limit)) = self.overflow {
@@ -209,9 +273,8 @@ impl Trend {
             (by_bytes, BacklogLimit::Bytes),
         ];
         // Only the largest queues give way when a node's budget is used up.
-        let budgets = pressures
-            .iter()
-            .filter(|budget| queue.bytes >= budget.largest_bytes / 2)
+        let budgets = (around.pressures.iter())
+            .filter(|budget| around.wholes.bytes_of(queue) >= budget.largest_bytes / 2)
             .filter(|budget| !(queue.is_on_disk && budget.limit == BacklogLimit::Memory));
         let all = own
             .into_iter()
@@ -272,9 +335,8 @@ fn fill(queue: &Queue<'_>) -> (f64, BacklogLimit) {
 }
 
 /// The limit that has made a queue drop messages. The queue may have shrunk since, so this is the most likely one.
-fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
+fn binding(queue: &Queue<'_>, budget: Option<BacklogLimit>) -> BacklogLimit {
     let (fill, own) = fill(queue);
-    let budget = pressures.iter().find_map(|budget| budget.tight);
     // Another node may cut the queue before its notice arrives.
     let is_unlimited = messages_max(queue).is_none() && own == BacklogLimit::Messages;
     let likely = if queue.is_on_disk {
@@ -286,13 +348,8 @@ fn binding(queue: &Queue<'_>, pressures: &[&Pressure]) -> BacklogLimit {
     budget.filter(|_| fill < 0.9).unwrap_or(own)
 }
 
-fn note_size(largest: &mut Option<(u64, String, bool)>, queue: &Queue<'_>) {
-    if largest
-        .as_ref()
-        .is_none_or(|largest| largest.0 < queue.bytes)
-    {
-        *largest = Some((queue.bytes, name_of(queue), queue.is_shared));
-    }
+fn owner_of(queue: &Queue<'_>) -> String {
+    words::owner(&name_of(queue), queue.is_shared)
 }
 
 #[cfg(test)]
@@ -324,6 +381,8 @@ mod tests {
             limit: BacklogLimit::Memory,
             full_in_s,
             tight: Some(BacklogLimit::Memory),
+            percent: 90,
+            node: None,
             largest_bytes,
             groups: vec![1],
         }
@@ -345,7 +404,11 @@ mod tests {
         };
         for (second, queue) in (0..).zip(looks) {
             let now = start + Duration::from_secs(second);
-            group.look(copies, pressures, (now, 0), |visit| visit(*queue));
+            // Seven other groups hold the same.
+            let wholes = &Wholes::of([&group; 8].into_iter());
+            group.look(copies, Around { pressures, wholes }, (now, 0), |visit| {
+                visit(*queue)
+            });
         }
         let one = group.found.urgent.first()?;
         Some((one.backlog.full_in_s?, one.backlog.limit?, one.dropped))
@@ -364,6 +427,17 @@ mod tests {
         );
         let budget = Some((7, BacklogLimit::Memory, 0));
         assert_eq!(last(true, &[&memory(Some(7), 40_000)], &looks), budget);
+    }
+
+    #[test]
+    fn a_lane_gives_way_by_the_size_of_its_whole_queue() {
+        let looks = [100, 200, 300, 400].map(|messages| Queue {
+            is_lane: true,
+            is_shared: true,
+            ..queue(messages, 0)
+        });
+        let found = last(true, &[&memory(Some(7), 320_000)], &looks);
+        assert_eq!(found, Some((7, BacklogLimit::Memory, 0)));
     }
 
     #[test]

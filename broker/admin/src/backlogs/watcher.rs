@@ -11,7 +11,7 @@ use metrics::counter;
 use tracing::warn;
 
 use super::ages::{Ages, Expiring};
-use super::group::{BURST_MAX, Group, Urgent, keep_most_urgent};
+use super::group::{Around, BURST_MAX, Group, Urgent, Wholes, keep_most_urgent};
 use super::growth::Growth;
 use super::lines::Lines;
 use super::words::{self, WARN_S};
@@ -84,7 +84,9 @@ impl Watcher {
         if !arriving.is_empty() {
             self.budget = None;
         }
-        let pressure = self.observe_budget(cluster.backlog_budget(), now);
+        let node = cluster.node_name();
+        let pressure = self.observe_budget(cluster.backlog_budget(), &node, now);
+        let wholes = &Wholes::of(self.groups.values());
         let others = heard.iter().filter_map(|notice| notice.pressure.as_ref());
         for copies in all {
             let holders = others
@@ -99,9 +101,13 @@ impl Watcher {
             if group.is_calm(&copies, time_ms) {
                 group.rest(copies, now);
             } else {
-                group.look(copies, &pressures, (now, time_ms), |visit| {
-                    cluster.visit_backlogs(copies.group, visit)
-                });
+                let pressures = &pressures;
+                group.look(
+                    copies,
+                    Around { pressures, wholes },
+                    (now, time_ms),
+                    |visit| cluster.visit_backlogs(copies.group, visit),
+                );
             }
             self.note_ends(cluster, copies);
         }
@@ -112,7 +118,6 @@ impl Watcher {
         let unattended_dropped_per_s =
             found().fold(0.0, |sum, one| sum + one.unattended_dropped_per_s);
         Count::OVERFLOWED.add(dropped);
-        let node = cluster.node_name();
         let mut problems = problems(&urgent);
         if let Some(sentence) = pressure
             .as_ref()
@@ -146,7 +151,12 @@ impl Watcher {
         }
     }
 
-    fn observe_budget(&mut self, budget: BacklogBudget, now: Instant) -> Option<Pressure> {
+    fn observe_budget(
+        &mut self,
+        budget: BacklogBudget,
+        node: &str,
+        now: Instant,
+    ) -> Option<Pressure> {
         let new = || {
             (
                 budget,
@@ -185,30 +195,27 @@ impl Watcher {
             limit,
             full_in_s,
             tight,
+            percent,
+            node: Some(node.into()),
             largest_bytes: self.largest(limit).map_or(0, |largest| largest.0),
             groups: self.groups.keys().map(|group| group.0).collect(),
         })
     }
 
-    fn largest(&self, limit: BacklogLimit) -> Option<&(u64, String, bool)> {
-        self.groups
-            .values()
-            .filter_map(|group| match limit {
-                BacklogLimit::Memory => group.found.largest_in_memory.as_ref(),
-                _ => group.found.largest.as_ref(),
-            })
-            .max()
+    /// The bytes and the owner of the largest queue.
+    fn largest(&self, limit: BacklogLimit) -> Option<(u64, String)> {
+        let single = self.groups.values().filter_map(|group| match limit {
+            BacklogLimit::Memory => group.found.largest_in_memory.clone(),
+            _ => group.found.largest.clone(),
+        });
+        let whole = Wholes::of(self.groups.values()).largest(limit);
+        single.chain(whole.filter(|(bytes, _)| *bytes > 0)).max()
     }
 
     fn budget_warning(&self, node: &str, pressure: &Pressure) -> Option<String> {
         let left_s = pressure.full_in_s.filter(|left_s| *left_s < WARN_S)?;
-        let (_, name, is_shared) = self.largest(pressure.limit)?;
-        Some(words::budget_fills(
-            node,
-            pressure.limit,
-            left_s,
-            &words::owner(name, *is_shared),
-        ))
+        let (_, owner) = self.largest(pressure.limit)?;
+        Some(words::budget_fills(node, pressure.limit, left_s, &owner))
     }
 
     /// The sessions of each group that `pick` chooses, with the seconds until they end.
@@ -387,7 +394,7 @@ mod tests {
     fn a_room_that_fills_up_is_announced_with_its_largest_queue() {
         let (mut watcher, start) = (Watcher::default(), Instant::now());
         let group = watcher.groups.entry(GroupId(1)).or_default();
-        group.found.largest = Some((9, "backend".into(), false));
+        group.found.largest = Some((9, "client `backend`".into()));
         let said = (0..=20).map(|second| {
             let budget = BacklogBudget {
                 memory_bytes: u64::MAX,
@@ -396,7 +403,8 @@ mod tests {
                 disk_bytes: 10 * second,
                 disk_max: 6_200,
             };
-            let pressure = watcher.observe_budget(budget, start + Duration::from_secs(second))?;
+            let pressure =
+                watcher.observe_budget(budget, "n", start + Duration::from_secs(second))?;
             watcher.budget_warning("n1", &pressure)
         });
         let said: Vec<String> = said.flatten().collect();

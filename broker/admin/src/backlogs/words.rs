@@ -137,8 +137,9 @@ fn remedy(one: &Urgent) -> String {
         BacklogLimit::Messages => (queue.messages_max.unwrap_or_default(), "messages"),
         BacklogLimit::Bytes => (queue.bytes_max, "bytes"),
         BacklogLimit::Memory | BacklogLimit::Disk => {
+            let node = (one.node.as_ref()).map_or("a node".into(), |name| format!("node {name},"));
             return format!(
-                "it is among the largest on a node whose backlogs have reached `{}`. {action}, or {}",
+                "it is among the largest on {node} whose backlogs have reached `{}`. {action}, or {}",
                 key(limit),
                 more_budget(limit)
             );

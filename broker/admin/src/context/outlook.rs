@@ -52,7 +52,12 @@ pub(crate) struct Pressure {
     pub(crate) full_in_s: Option<u64>,
     /// The limit of which more is in use, if that is more than half.
     pub(crate) tight: Option<BacklogLimit>,
-    /// The size of the node's largest queue.
+    /// How much of that limit is in use, and the node's name. A node of 0.5.0 sends neither.
+    #[serde(default)]
+    pub(crate) percent: u64,
+    #[serde(default)]
+    pub(crate) node: Option<String>,
+    /// The size of the node's largest queue, with all its lanes.
     pub(crate) largest_bytes: u64,
     /// The groups of which the node has a replica.
     pub(crate) groups: Vec<u32>,

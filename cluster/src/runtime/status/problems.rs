@@ -40,6 +40,8 @@ pub struct View<'a> {
     pub held_back: &'a [(NodeId, String)],
     /// Set if this node's disk is full: the free bytes and the required free bytes.
     pub full: Option<(u64, u64)>,
+    /// The groups in which no majority has space.
+    pub full_groups: &'a [GroupId],
 }
 
 impl View<'_> {
@@ -53,6 +55,12 @@ impl View<'_> {
                  until you make room on the volume of its data directory, or delete retained messages",
                 free >> 20,
                 needed >> 20
+            ));
+        } else if !self.full_groups.is_empty() {
+            problems.push(format!(
+                "most replicas of {} are on nodes without free disk space or memory, so their new clients and messages are refused: \
+                 `flotte ctl doctor` names those nodes",
+                groups_named(self.full_groups)
             ));
         }
         self.quorums(&mut problems);
@@ -424,6 +432,7 @@ mod tests {
         behind: Vec<GroupId>,
         lagging: Vec<(GroupId, NodeId, u64)>,
         full: Option<(u64, u64)>,
+        full_groups: Vec<GroupId>,
         /// The placement of each of five groups.
         placed: ReplicaSet,
     }
@@ -436,6 +445,7 @@ mod tests {
             behind: Vec::new(),
             lagging: Vec::new(),
             full: None,
+            full_groups: Vec::new(),
             placed: ReplicaSet {
                 members: vec![NodeId(1)],
                 ..ReplicaSet::default()
@@ -464,6 +474,7 @@ mod tests {
                     .map(|id| (GroupId(id), self.placed.clone()))
                     .collect(),
                 full: self.full,
+                full_groups: &self.full_groups,
             };
             view.problems()
         }
@@ -472,6 +483,17 @@ mod tests {
     #[test]
     fn a_whole_cluster_has_no_problems() {
         assert_eq!(known().problems(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn full_disks_of_other_nodes_are_reported_when_they_refuse_messages() {
+        let mut known = known();
+        known.full_groups = vec![GroupId(2)];
+        let problems = known.problems();
+        assert!(
+            problems[0].contains("group 2 are on nodes without free disk space"),
+            "{problems:?}"
+        );
     }
 
     #[test]

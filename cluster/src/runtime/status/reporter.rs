@@ -167,6 +167,7 @@ impl Reporter {
             growing: &status.growing,
             without_quorum: &status.without_quorum,
             placement: &placement,
+            full_groups: &self.node.disk.full_groups(),
             full: status.disk_full.then(|| {
                 let needed = self.node.config.disk.enough(&status.disk);
                 (status.disk.free, needed)
@@ -260,6 +261,7 @@ impl Reporter {
             without_quorum: &status.without_quorum,
             placement: &placement,
             full: None,
+            full_groups: &[],
         })
     }
 
