@@ -80,11 +80,13 @@ package_of() {
         # g++ also installs the C headers.
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
+        influxd) echo influxdb ;;
         ip | tc) echo iproute2 ;;
         mbedtls/*) echo libmbedtls-dev ;;
         mkfs.ext4) echo e2fsprogs ;;
         mosquitto_*) echo mosquitto-clients ;;
         nft) echo nftables ;;
+        nginx) echo nginx-light ;;
         node) echo nodejs ;;
         postgres | psql) echo postgresql ;;
         readelf) echo binutils ;;

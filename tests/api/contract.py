@@ -154,6 +154,7 @@ class Contract:
         api.items("GET /sinks/{name}/dead", id="hook")
         api("GET /sinks/{name}", id="hook")
         api("POST /sinks/{name}/test", id="hook")
+        api("POST /sinks/{name}/skip", 202, id="hook")
         api("POST /sinks/{name}/dead", 202, id="hook")
         api("DELETE /sinks/{name}/dead", 204, id="hook")
         api("DELETE /sinks/{name}", 204, id="hook")

@@ -63,6 +63,12 @@ class Database(Broker):
     def psql(self):
         return ["env", f"PGPASSWORD={PASSWORD}", "PGCLIENTENCODING=UTF8", find("psql"), "-XAtq", "--set=ON_ERROR_STOP=1", self.url]
 
+    def as_admin(self, *statements):
+        run(find("psql"), "-X", "-h", self.directory, "-p", self.port, "postgres", "admin", *(f"-c{one}" for one in statements))
+
+    def serve(self, *flags):
+        self.spawn([*UNPRIVILEGED, self.program, "-D", "data", "-h", "127.0.0.1", "-p", self.port, "-k", self.directory, *flags])
+
     def sql(self, text):
         return run(*self.psql(), input=text).strip()
 
@@ -71,16 +77,25 @@ class Database(Broker):
 def postgres(certificates=None):
     """With a folder of `flotte config dev-certs`, the server offers TLS."""
     with Database("postgres") as server:
-        folder = server.directory
-        flags = ["-h", "127.0.0.1", "-p", server.port, "-k", folder]
+        folder, flags = server.directory, []
         if certificates:
             cert, key = (shutil.copy(certificates / name, folder) for name in ("server.pem", "server.key"))
             flags += ["--ssl=on", f"--ssl-cert-file={cert}", f"--ssl-key-file={key}"]
         server.hand_over()
         run(*UNPRIVILEGED, find("initdb"), *"data -U admin -E UTF8 --no-locale --no-sync --auth-host=scram-sha-256".split(), cwd=folder)
-        server.spawn([*UNPRIVILEGED, server.program, "-D", "data", *flags])
-        run(find("psql"), "-X", "-h", folder, "-p", server.port, "postgres", "admin",
-            "-c", f"CREATE USER flotte PASSWORD $${PASSWORD}$$", "-c", "CREATE DATABASE fleet OWNER flotte")
+        server.serve(*flags)
+        server.as_admin(f"CREATE USER flotte PASSWORD $${PASSWORD}$$", "CREATE DATABASE fleet OWNER flotte")
+        yield server
+
+
+@contextlib.contextmanager
+def standby(primary):
+    """A copy of `primary`, for which its commits wait from now on. It is away: `serve` starts it as the next primary."""
+    with Database("postgres") as server:
+        server.hand_over()
+        run(*UNPRIVILEGED, find("pg_basebackup"), "-h", primary.directory, "-p", primary.port,
+            *"-U admin -D data --checkpoint=fast --no-sync".split(), cwd=server.directory)
+        primary.as_admin("ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()")
         yield server
 
 

@@ -7,6 +7,7 @@ import traceback
 
 import far_ends
 import node_logs
+import to_http
 import to_kafka
 import to_postgres
 import tutorial
@@ -46,6 +47,7 @@ def main():
         with far_ends.postgres(processes.directory / "secrets") as database, far_ends.kafka() as brokers:
             with processes:
                 nodes = Nodes(processes, flotte)
+                run(vars(to_http), nodes)
                 run(vars(to_kafka), nodes, brokers)
                 # The last of these kills a node.
                 run(vars(to_postgres), nodes, database)

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import urllib.request
 from pathlib import Path
 
@@ -24,6 +25,11 @@ def equal(found, expected):
 
 def until(read, expected):
     wait_for(lambda: [] if (found := read()) == expected else [f"{found!r:.2000}, not {expected!r:.2000}"])
+
+
+def examples(language):
+    """The blocks of the guide in this language."""
+    return re.findall(rf"```{language}\n(.*?)```", (GUIDE / "sinks.md").read_text(encoding="utf-8"), re.DOTALL)
 
 
 def is_ready(node):
@@ -78,11 +84,18 @@ class Sink:
                 for payload in payloads:
                     client.publish(f"{self.name}/{device}", payload if isinstance(payload, bytes) else str(payload).encode())
 
+    def burst(self, device, messages):
+        """One device sends pairs of a topic and a payload, and waits for no PUBACK in between."""
+        with contextlib.closing(Client(self.nodes.alive[0]["mqtt"], device, durable=False)) as client:
+            client.publish_all(messages)
+
     def becomes(self, condition):
         wait_for(lambda: [] if condition(state := self.ctl("show")) else [str(state)])
 
-    def drains(self, dead=0):
-        self.becomes(lambda sink: (sink["state"], sink["queue"]["messages"], sink["dead"]) == ("up", 0, dead) and sink["delivered"])
+    def drains(self, dead=0, delivered=None):
+        """Without a number, at least one message must be delivered."""
+        self.becomes(lambda sink: (sink["state"], sink["queue"]["messages"], sink["dead"]) == ("up", 0, dead)
+                     and (sink["delivered"] if delivered is None else sink["delivered"] == delivered))
 
     def names(self, cause):
         """The test and the state both name the cause, and a message waits."""

@@ -3,11 +3,10 @@
 import base64
 import contextlib
 import json
-import re
 import subprocess
 
 import far_ends
-from nodes import DEVICES, GUIDE, equal, until
+from nodes import DEVICES, equal, examples, until
 
 WAITING = "FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
 
@@ -48,12 +47,11 @@ def test_the_table_keeps_awkward_text(nodes, database):
 
 
 def test_the_statement_of_the_guide_and_its_dead_letters(nodes, database):
-    statement = re.search(r"```sql\n(.*?)```", (GUIDE / "sinks.md").read_text(encoding="utf-8"), re.DOTALL)[1]
-    database.sql("CREATE TABLE readings (id text PRIMARY KEY, device text, at timestamptz,"
-                 "celsius float8 CONSTRAINT cool CHECK (celsius < 99))")
-    # The pause puts all four into one batch.
+    table, statement = examples("sql")
+    database.sql(f"{table}; ALTER TABLE readings ADD CONSTRAINT cool CHECK (celsius < 99)")
+    # The pause puts all into one batch.
     with nodes.sink("readings", postgres=target(database, statement=statement), paused=True) as sink:
-        sink.publish(['{"t": 1.5}', "garbage", '{"t": 200}', '{"t": 2}'])
+        sink.publish(['{"t": 1.5}', "garbage", '{"t": 200}', b'{"t": 2}\0'])
         sink.ctl("resume")
         sink.drains(dead=2)
         equal(database.sql("SELECT device, celsius FROM readings ORDER BY 2"), "pump-0|1.5\npump-0|2")
@@ -63,6 +61,49 @@ def test_the_statement_of_the_guide_and_its_dead_letters(nodes, database):
         sink.ctl("resend")
         until(lambda: database.sql("SELECT id FROM readings WHERE celsius = 200"), hot["id"])
         until(lambda: [letter["id"] for letter in sink.ctl("dead")["items"]], [garbage["id"]])
+        sink.burst("fast", [("readings/fast", payload) for payload in [b"{}", *(b'{"t": %d}' % number for number in range(200))]])
+        sink.drains(dead=2, delivered=203)
+    equal(database.sql("SELECT count(DISTINCT at) FROM readings WHERE device = 'fast'"), "200")
+
+
+def test_a_reading_for_which_a_trigger_raises_becomes_a_dead_letter(nodes, database):
+    with nodes.sink("raising", postgres=target(database, "raising")) as sink:
+        sink.ctl("test")
+        sink.ctl("pause")
+        database.sql("CREATE FUNCTION judge() RETURNS trigger LANGUAGE plpgsql AS "
+                     "$$ BEGIN IF NEW.payload = '7' THEN RAISE 'not seven'; END IF; RETURN NEW; END $$;"
+                     "CREATE TRIGGER judge BEFORE INSERT ON raising FOR EACH ROW EXECUTE FUNCTION judge()")
+        sink.publish(range(10))
+        sink.ctl("resume")
+        sink.drains(dead=1, delivered=9)
+        assert "not seven" in sink.ctl("dead")["items"][0]["reason"]
+    equal(database.sql("SELECT string_agg(payload, '' ORDER BY seq) FROM raising"), "012345689")
+
+
+def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):
+    waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    with far_ends.postgres() as primary, nodes.sink("standby", postgres=target(primary, "kept"), lanes=1) as sink:
+        sink.ctl("test")
+        primary.sql("ALTER ROLE flotte SET synchronous_commit = off")
+        with far_ends.standby(primary) as standby:
+            sink.set(timeout_ms=1000)
+            attempts = set()
+
+            def has_repeated():
+                attempts.update(primary.sql(f"SELECT pid {waiting}").split())
+                return len(attempts) >= 2
+
+            sink.publish(range(5), DEVICES[:1])
+            until(has_repeated, True)
+            # The server answers a cancelled wait with a success.
+            sink.set(timeout_ms=60_000)
+            until(lambda: primary.sql(f"SELECT pg_cancel_backend(pid) {waiting}") and "standby" in str(sink.ctl("show")["error"]), True)
+            equal(sink.ctl("show")["delivered"], 0)
+            primary.crash()
+            standby.serve()
+            sink.set(postgres=target(standby, "kept"))
+            sink.drains(delivered=5)
+            equal(standby.sql("SELECT count(*) FROM kept"), "5")
 
 
 def test_mistakes_are_named_and_lose_nothing(nodes, database):

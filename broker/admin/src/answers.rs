@@ -86,6 +86,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::clients::top::Rank,
         crate::endpoints::sinks::CheckFiles,
         crate::endpoints::sinks::dead::FindDead,
+        crate::endpoints::sinks::dead::Skip,
         crate::endpoints::sinks::state::FindLanes,
         crate::endpoints::users::EnforceUsers,
         crate::endpoints::why::Inquiry,

@@ -104,6 +104,7 @@ fn sinks(routes: Routes) -> Routes {
         .get("/sinks/{name}", sinks::show)
         .delete("/sinks/{name}", sinks::change::remove)
         .post("/sinks/{name}/test", sinks::test)
+        .post("/sinks/{name}/skip", sinks::dead::skip)
         .get("/sinks/{name}/dead", sinks::dead::list)
         .post("/sinks/{name}/dead", sinks::dead::resend)
         .delete("/sinks/{name}/dead", sinks::dead::discard)

@@ -227,6 +227,9 @@ pub struct SinkRecord {
     pub retain: bool,
     /// When the broker routed the message, in ms since 1970.
     pub timestamp: u64,
+    /// The same in microseconds. It rises strictly with each message of a publisher.
+    #[serde(default)]
+    pub timestamp_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub payload: Option<String>,
     /// Replaces a payload with a null byte or invalid UTF-8.
@@ -251,4 +254,11 @@ pub struct DeadLetter {
 pub struct Resending {
     /// The dead letters wait until the sink is resumed.
     pub paused: bool,
+}
+
+/// The answer of `POST /api/v1/sinks/{name}/skip`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Skipping {
+    /// The records that become dead letters, unless an attempt in flight succeeds. Empty if none has failed alone.
+    pub ids: Vec<String>,
 }

@@ -15,7 +15,7 @@ pub(crate) struct Item {
     pub encoded: Bytes,
 }
 
-/// Consecutive copies of a lane.
+/// Copies of a lane, in their order.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub items: Vec<Item>,
@@ -63,9 +63,15 @@ impl Batch {
         Ok(batch)
     }
 
+    /// Tells whether there is nothing to send. A template leaves a record out by an empty output.
+    pub fn is_empty(&self, plan: &Plan) -> bool {
+        let is_left_out = |item: &Item| item.encoded.is_empty() && plan.settings.http.is_some();
+        self.items.iter().all(is_left_out)
+    }
+
     /// Makes a dead letter of the only copy.
     pub fn refuse(&mut self, reason: String) {
-        debug_assert_eq!(self.fates.len(), 1);
+        debug_assert!(self.fates.len() <= 1);
         if let Some(Item { mut stamped, .. }) = self.items.pop() {
             stamped.stamp.reason = reason;
             self.dead.push(stamped);

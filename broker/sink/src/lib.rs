@@ -9,8 +9,8 @@
 //! ```
 
 mod batch;
+mod course;
 mod outages;
-mod pace;
 mod plan;
 mod pump;
 mod record;

@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_api::sinks::{HttpFormat, KafkaValue, SinkOverflow, SinkSettings};
+use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::{LaneId, Sink};
 use flotte_cluster::wire::{Overflow, QueueLimits};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use crate::course::{Answer, Health};
 use crate::record::Stamped;
 use crate::secrets::Secrets;
 use crate::targets::{self, Connection, Failure, Target, within};
@@ -18,6 +22,7 @@ use crate::template::Template;
 /// What all lanes of a sink on one node share.
 pub struct Plan {
     pub settings: SinkSettings,
+    pub(crate) health: Mutex<Health>,
     template: Option<Template>,
     target: Arc<dyn Target>,
     secrets: Secrets,
@@ -70,9 +75,17 @@ impl Plan {
         Ok(Self {
             target: targets::of(&settings)?,
             settings,
+            health: Mutex::default(),
             template,
             secrets,
         })
+    }
+
+    /// The feature level from which all nodes can run the sink.
+    pub fn level(&self) -> FeatureLevel {
+        self.template
+            .as_ref()
+            .map_or(FeatureLevel::SINKS, |template| template.level)
     }
 
     /// The limits of one of the sink's lanes.
@@ -105,9 +118,14 @@ impl Plan {
     pub fn test(&self, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let attempt = async { self.connect().await?.send(&[]).await };
-            within(limit.min(self.timeout()), attempt)
-                .await
-                .map_err(|failure| failure.why)
+            within(
+                Instant::now(),
+                limit.min(self.timeout()),
+                Answer::Away,
+                attempt,
+            )
+            .await
+            .map_err(|failure| failure.why)
         })
     }
 
@@ -117,13 +135,13 @@ impl Plan {
 
     /// Reads the files again, so a new secret needs no reload.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Connection>, Failure> {
-        self.load().await?.await.map_err(Failure::temporary)
+        self.load().await?.await.map_err(Failure::away)
     }
 
     /// The bytes that stand for a message in a batch. An error makes it a dead letter.
     pub(crate) fn encode(&self, one: &Stamped) -> Result<Bytes, String> {
         if let Some(template) = &self.template {
-            return template.render(&one.record());
+            return template.render(&one.record(), &one.message.payload);
         }
         if self
             .settings
@@ -141,9 +159,7 @@ impl Plan {
     async fn load(&self) -> Result<targets::Connecting, Failure> {
         let (target, secrets) = (Arc::clone(&self.target), self.secrets.clone());
         let loaded = tokio::task::spawn_blocking(move || target.load(&secrets)).await;
-        loaded
-            .map_err(Failure::temporary)?
-            .map_err(Failure::temporary)
+        loaded.map_err(Failure::away)?.map_err(Failure::away)
     }
 }
 

@@ -1,28 +1,31 @@
 //! Sends one lane to its target: claims messages, sends one batch at a time, and settles it.
 //!
 //! Each pump begins at the first unsettled message, and goes on only after a success. So first arrivals are in order, even while
-//! the pump of a former leader still runs.
+//! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{Cluster, LaneView, QueueWatcher, Refused, SinkLane};
+use flotte_cluster::handle::{Cluster, LaneView, QueueWatcher, QueuedCopy, Refused, SinkLane};
 use flotte_cluster::sinks::Sink;
-use flotte_cluster::wire::{AdvanceLane, SettledRun};
+use flotte_cluster::wire::{AdvanceLane, Fate, SettledRun};
 use futures::future::{BoxFuture, OptionFuture, try_join_all};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::batch::{Batch, Item};
-use crate::outages::Outages;
-use crate::pace::Pace;
+use crate::course::{Answer, Attempt, Course, Next};
+use crate::outages::{Outages, Suspect};
 use crate::plan::Plan;
 use crate::record::Stamped;
-use crate::targets::{Connection, Failure, within};
+use crate::targets::{Connection, Failure, shortened, within};
 
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;
+/// A lane that needs a witness claims at least this many messages.
+const WITNESSES_MIN: u64 = 64;
 /// Outcomes wait this long for the next claim, to share its commit.
 const SETTLE_WITHIN: Duration = Duration::from_millis(50);
 /// After a stop, a batch in flight has this long to finish. It would otherwise be sent twice.
@@ -45,11 +48,16 @@ pub(crate) struct Assignment {
 struct Pump<'a> {
     assignment: &'a Assignment,
     plan: &'a Plan,
-    pace: Pace,
+    course: Course,
     /// Kept only after an answer of the target, with the time of its start.
     connection: Option<(Box<dyn Connection>, Instant)>,
     /// The number of the first message without an outcome.
     next: u64,
+    /// The outcomes of witnesses. They wait, because a lane is settled from its front.
+    ahead: BTreeMap<u64, Fate>,
+    /// Why the first message has last failed.
+    why: String,
+    suspect: Option<Suspect>,
     /// The outcomes that are not proposed yet, and when they are due.
     settled: Vec<SettledRun>,
     settle_at: Option<Instant>,
@@ -86,13 +94,19 @@ impl Assignment {
         };
         let changes = Arc::<Changes>::default();
         self.lane.watch(Arc::<Changes>::downgrade(&changes));
-        let pace = Pace::new(plan.settings.batch_max_messages as usize);
+        let mut course = Course::new(plan.settings.batch_max_messages as usize, plan.timeout());
+        if self.holds_dead_letters() {
+            course = course.for_dead_letters();
+        }
         let mut pump = Pump {
             assignment: self,
             plan,
-            pace,
+            course,
             connection: None,
             next: 0,
+            ahead: BTreeMap::new(),
+            why: String::new(),
+            suspect: None,
             settled: Vec::new(),
             settle_at: None,
         };
@@ -106,8 +120,12 @@ impl Assignment {
         }
     }
 
+    fn holds_dead_letters(&self) -> bool {
+        self.lane.id == self.sink.dead_lane()
+    }
+
     fn report(&self, error: String) {
-        self.outages.begin(&self.sink, &self.lane.id, error);
+        self.outages.begin(&self.sink, &self.lane.id, error, None);
     }
 
     /// Stores dead letters. The lane waits while they have no room, so no message is lost.
@@ -155,7 +173,9 @@ impl Pump<'_> {
         while self.assignment.is_valid()
             && let Some(view) = lane.view()
         {
-            self.next = self.next.max(view.first);
+            if view.first > self.next {
+                (self.next, self.ahead) = (view.first, BTreeMap::new());
+            }
             let claim_in = self.claim_in(&view).filter(|_| is_active && self.claims());
             if view.limits != limits {
                 lane.advance(AdvanceLane {
@@ -164,9 +184,10 @@ impl Pump<'_> {
                 })
                 .await?;
             } else if must_connect {
-                let connected = self.send(&[]).await;
-                must_connect = connected.is_err();
-                OptionFuture::from(connected.err().map(|failure| self.back_off(failure, 0))).await;
+                match self.send(&[]).await {
+                    Ok(()) => must_connect = false,
+                    Err(failure) => self.back_off(failure.why).await,
+                }
             } else if is_active && self.next < view.claimed_end {
                 self.deliver(view.claimed_end).await?;
                 tokio::task::yield_now().await;
@@ -187,7 +208,7 @@ impl Pump<'_> {
 
     /// Only an operator claims dead letters.
     fn claims(&self) -> bool {
-        self.assignment.lane.id != self.assignment.sink.dead_lane()
+        !self.assignment.holds_dead_letters()
     }
 
     /// How long the unclaimed messages wait for more. They must not fill a small queue meanwhile.
@@ -203,106 +224,227 @@ impl Pump<'_> {
         (count > 0).then(|| Duration::from_millis(if is_full { 0 } else { left_ms }))
     }
 
-    /// Makes one attempt with the next claimed messages.
+    /// Makes one attempt with the next claimed messages, and does what follows from its answer.
     async fn deliver(&mut self, claimed_end: u64) -> Result<(), Refused> {
-        let Assignment {
-            cluster,
-            lane,
-            outages,
-            ..
-        } = self.assignment;
-        let mut copies = lane.page(
-            self.next,
-            self.pace.size(),
-            self.plan.settings.batch_max_bytes.into(),
-        );
-        copies.retain(|copy| copy.sequence < claimed_end);
-        let mut batch = match Batch::new(self.plan, &copies, cluster.state_time_ms(lane.group)) {
-            Ok(batch) => batch,
-            Err(error) => {
-                self.back_off(
-                    Failure::temporary(format!("cannot read the queue: {error}")),
-                    0,
-                )
+        self.suspect.take_if(|suspect| suspect.number != self.next);
+        if self
+            .suspect
+            .as_ref()
+            .is_some_and(|one| one.skip.is_cancelled())
+        {
+            return self
+                .bury_first(format!("an operator has skipped it: {}", self.why))
                 .await;
-                return Ok(());
-            }
+        }
+        let bytes_max = self.plan.settings.batch_max_bytes.into();
+        let mut next = self
+            .attempt(self.waiting(self.course.size(), bytes_max, claimed_end))
+            .await?;
+        while next == Next::Witness {
+            next = match self.find_witness().await? {
+                Some(witness) => self.attempt(vec![witness]).await?,
+                None => Next::Pause(self.course.pause()),
+            };
+        }
+        match next {
+            Next::Pause(pause) => self.wait(pause).await,
+            Next::Bury => self.bury_first(self.why.clone()).await?,
+            Next::Batch | Next::Witness => {}
+        }
+        Ok(())
+    }
+
+    /// The first claimed messages without an outcome.
+    fn waiting(&self, count: usize, bytes: u64, claimed_end: u64) -> Vec<QueuedCopy> {
+        let lane = &self.assignment.lane;
+        let mut copies = lane.page(self.next, count + self.ahead.len(), bytes);
+        copies
+            .retain(|copy| copy.sequence < claimed_end && !self.ahead.contains_key(&copy.sequence));
+        copies.truncate(count);
+        copies
+    }
+
+    /// Sends as many of these messages as fit into a batch.
+    async fn attempt(&mut self, copies: Vec<QueuedCopy>) -> Result<Next, Refused> {
+        let Some(batch) = self.batch_of(&copies) else {
+            return Ok(Next::Pause(self.course.pause()));
         };
-        let count = batch.fates.len();
-        match self.send(&batch.items).await {
-            Ok(()) => self.pace.handle_delivered(count),
-            Err(failure) if failure.is_refusal => {
-                self.pace.handle_refused(count);
-                if count > 1 {
-                    return Ok(());
-                }
-                batch.refuse(failure.why);
-            }
-            Err(failure) => {
-                drop((batch, copies));
-                self.back_off(failure, count).await;
-                return Ok(());
-            }
+        drop(copies);
+        let (Some((first, _)), Some((last, _))) = (batch.fates.first(), batch.fates.last()) else {
+            return Ok(Next::Batch);
+        };
+        let (numbers, count, began) = (*first..=*last, batch.fates.len(), Instant::now());
+        self.course.begin(&self.plan.health.lock());
+        let result = match batch.is_empty(self.plan) {
+            true => Ok(Answer::Empty),
+            false => self.send(&batch.items).await.map(|()| Answer::Taken),
+        };
+        let attempt = Attempt {
+            numbers,
+            count,
+            began: began.into_std(),
+            ended: Instant::now().into_std(),
+            answer: result
+                .as_ref()
+                .map_or_else(|failure| failure.answer, |answer| *answer),
+        };
+        let next = self.course.handle(&attempt, &mut self.plan.health.lock());
+        match result {
+            Ok(_) => self.finish(batch).await?,
+            Err(failure) if *attempt.numbers.start() == self.next => self.why = failure.why,
+            Err(_) => {}
         }
+        Ok(next)
+    }
+
+    /// Returns `None` after a disk error.
+    fn batch_of(&mut self, copies: &[QueuedCopy]) -> Option<Batch> {
+        let Assignment { cluster, lane, .. } = self.assignment;
+        let batch = Batch::new(self.plan, copies, cluster.state_time_ms(lane.group));
+        batch
+            .map_err(|error| self.why = format!("cannot read the queue: {error}"))
+            .ok()
+    }
+
+    async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
+        let lane = &self.assignment.lane;
+        let view = lane.view().unwrap_or_default();
+        let found = self.choose_witness(view.claimed_end);
+        if found.is_some() || view.claimed_end == view.end {
+            return Ok(found);
+        }
+        let mut command = self.advance(CLAIMED_BATCHES);
+        command.claim_messages = command.claim_messages.max(WITNESSES_MIN);
+        if view.claimed_end == self.next + 1 && view.bytes > command.claim_bytes {
+            // The first message may fill a claim by itself.
+            (command.claim_messages, command.claim_bytes) = (2, u64::MAX);
+        }
+        lane.advance(command).await?;
+        Ok(self.choose_witness(lane.view().unwrap_or_default().claimed_end))
+    }
+
+    fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
+        let count = claimed_end.saturating_sub(self.next) as usize;
+        let copies = self.waiting(count, u64::MAX, claimed_end);
+        let publishers = copies.iter().map(|copy| {
+            let head = copy
+                .message
+                .as_deref()
+                .and_then(|stored| Stamped::head_of(stored).ok());
+            (copy.sequence, head.map(|one| one.stamp.client))
+        });
+        let chosen = self.course.choose_witness(publishers)?;
+        copies.into_iter().find(|copy| copy.sequence == chosen)
+    }
+
+    async fn bury_first(&mut self, reason: String) -> Result<(), Refused> {
+        self.suspect = None;
+        let first = self.waiting(1, 0, self.next + 1);
+        let Some(mut batch) = self.batch_of(&first) else {
+            return Ok(());
+        };
+        batch.refuse(reason);
+        self.course.handle_buried();
+        self.finish(batch).await
+    }
+
+    /// Stores the dead letters of a batch, and settles it.
+    async fn finish(&mut self, batch: Batch) -> Result<(), Refused> {
+        let Assignment { lane, outages, .. } = self.assignment;
         self.assignment.bury(batch.dead).await?;
-        outages.end(&lane.id);
+        let before = self.next;
         for (number, fate) in batch.fates {
-            SettledRun::append(&mut self.settled, number, fate);
-            self.next = number + 1;
+            self.ahead.insert(number, fate);
+            while let Some(fate) = self.ahead.remove(&self.next) {
+                SettledRun::append(&mut self.settled, self.next, fate);
+                self.next += 1;
+            }
         }
-        self.settle_at = Some(Instant::now() + SETTLE_WITHIN);
-        if lane.view().is_some_and(|view| self.next < view.claimed_end) {
-            drop(self.propose(CLAIMED_BATCHES * u64::from(self.claims())));
+        if self.next > before {
+            outages.end(&lane.id);
+            self.settle_at = Some(Instant::now() + SETTLE_WITHIN);
+            if lane.view().is_some_and(|view| self.next < view.claimed_end) {
+                drop(self.propose(CLAIMED_BATCHES * u64::from(self.claims())));
+            }
         }
         Ok(())
     }
 
     /// Without items, this only connects.
     async fn send(&mut self, items: &[Item]) -> Result<(), Failure> {
-        within(self.plan.timeout(), async {
-            let (mut connection, since) = match self.connection.take() {
-                Some((known, since)) if known.is_open() && since.elapsed() < RECONNECT_AFTER => {
-                    (known, since)
-                }
-                _ => (self.plan.connect().await?, Instant::now()),
-            };
-            let result = if items.is_empty() {
-                Ok(())
-            } else {
-                connection.send(items).await
-            };
-            if result
-                .as_ref()
-                .err()
-                .is_none_or(|failure| failure.is_refusal)
-            {
-                self.connection = Some((connection, since));
+        let (began, limit) = (Instant::now(), self.plan.timeout());
+        let (mut connection, since) = match self.connection.take() {
+            Some((known, since)) if known.is_open() && began < since + RECONNECT_AFTER => {
+                (known, since)
             }
-            result
-        })
-        .await
+            _ => (
+                within(began, limit, Answer::Away, self.plan.connect()).await?,
+                began,
+            ),
+        };
+        let result = match items {
+            [] => Ok(()),
+            _ => within(began, limit, Answer::TimedOut, connection.send(items)).await,
+        };
+        let is_refusal =
+            |failure: &Failure| matches!(failure.answer, Answer::Refused | Answer::Unsendable);
+        if result.as_ref().err().is_none_or(is_refusal) {
+            self.connection = Some((connection, since));
+        }
+        result
     }
 
-    async fn back_off(&mut self, failure: Failure, count: usize) {
-        self.assignment.report(failure.why);
-        let pause = self
-            .pace
-            .handle_failed(count)
-            .mul_f64(rand::random_range(0.75..1.0));
-        self.assignment
-            .stop
-            .run_until_cancelled(sleep(pause.max(failure.retry_after)))
-            .await;
+    async fn back_off(&mut self, why: String) {
+        self.why = why;
+        let pause = self.course.pause();
+        self.wait(pause).await;
+    }
+
+    /// Reports the last failure, and pauses. Lanes that have failed together return at different times.
+    async fn wait(&mut self, pause: Duration) {
+        let Assignment {
+            sink,
+            lane,
+            outages,
+            stop,
+            ..
+        } = self.assignment;
+        let mut error = self.why.clone();
+        if let Some(first) = self.course.is_stuck().then(|| self.first()).flatten() {
+            let (id, number) = (first.id(), self.next);
+            let (client, name) = (shortened(&first.stamp.client), &sink.record.name);
+            error += &format!(
+                "; the record {id} of the client {client} has failed alone: `flotte ctl sinks skip {name}` makes it a dead letter"
+            );
+            let skip = CancellationToken::new();
+            self.suspect.get_or_insert(Suspect { number, id, skip });
+        }
+        outages.begin(sink, &lane.id, error, self.suspect.clone());
+        let skip = self.suspect.as_ref().map(|one| one.skip.cancelled());
+        tokio::select! {
+            () = stop.cancelled() => {}
+            Some(()) = OptionFuture::from(skip) => {}
+            () = sleep(pause.mul_f64(rand::random_range(1.0..1.1))) => {}
+        }
+    }
+
+    fn first(&self) -> Option<Stamped> {
+        let copy = self.waiting(1, 0, self.next + 1).pop()?;
+        Stamped::head_of(copy.message.as_ref()?).ok()
     }
 
     /// Proposes the outcomes, and a claim of this many batches.
     fn propose(&mut self, batches: u64) -> BoxFuture<'static, Result<(), Refused>> {
+        self.assignment.lane.advance(self.advance(batches))
+    }
+
+    fn advance(&mut self, batches: u64) -> AdvanceLane {
         self.settle_at = None;
-        self.assignment.lane.advance(AdvanceLane {
+        AdvanceLane {
             settled: std::mem::take(&mut self.settled),
             claim_messages: batches * u64::from(self.plan.settings.batch_max_messages),
             claim_bytes: batches * u64::from(self.plan.settings.batch_max_bytes),
             ..AdvanceLane::default()
-        })
+        }
     }
 }

@@ -27,12 +27,31 @@ impl Stamped {
         Ok(Self { stamp, message })
     }
 
+    /// Leaves out the payload. Fails on a disk error.
+    pub fn head_of(stored: &Stored) -> io::Result<Self> {
+        Self::new(stored.publication_part(0..0)?)
+    }
+
     /// It begins with the time, so that a database adds new ids at the end of its index.
     pub fn id(&self) -> String {
         let mut id = String::with_capacity(32);
         HEXLOWER.encode_append(&self.stamp.time_ms.to_be_bytes()[2..], &mut id);
         HEXLOWER.encode_append(&self.stamp.random, &mut id);
         id
+    }
+
+    /// A stamp of 0.5.0 has only milliseconds. Its random bytes make equal times rare.
+    fn time_us(&self) -> u64 {
+        let random = || {
+            self.stamp
+                .random
+                .iter()
+                .fold(0, |sum, byte| (sum * 256 + u64::from(*byte)) % 1_000)
+        };
+        match self.stamp.time_us {
+            0 => self.stamp.time_ms * 1_000 + random(),
+            time_us => time_us,
+        }
     }
 
     pub fn record(&self) -> SinkRecord {
@@ -50,6 +69,7 @@ impl Stamped {
             qos: message.qos,
             retain: message.retain,
             timestamp: stamp.time_ms,
+            timestamp_us: self.time_us(),
             payload: text.map(Into::into),
             payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
             properties: properties.and_then(|bytes| MessageProperties::decode(bytes)),

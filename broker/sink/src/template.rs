@@ -4,6 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use flotte_api::sinks::{HttpFormat, SinkRecord};
+use flotte_cluster::level::FeatureLevel;
 use minijinja::value::{Serde, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value};
 use serde_json::json;
@@ -15,7 +16,7 @@ const NAME: &str = "template";
 const FUEL: u64 = 100_000;
 /// The limit for the payload of a record, and for its output.
 const BYTES_MAX: usize = 1 << 20;
-const VARIABLES: [&str; 12] = [
+const VARIABLES: [&str; 13] = [
     "id",
     "topic",
     "levels",
@@ -24,6 +25,7 @@ const VARIABLES: [&str; 12] = [
     "qos",
     "retain",
     "timestamp",
+    "timestamp_us",
     "payload",
     "payload_base64",
     "json",
@@ -34,6 +36,8 @@ pub(crate) struct Template {
     environment: Environment<'static>,
     format: HttpFormat,
     reads_json: bool,
+    /// A node below this level cannot render it.
+    pub level: FeatureLevel,
 }
 
 struct Bounded(Vec<u8>);
@@ -46,6 +50,7 @@ impl Template {
         environment.set_fuel(Some(FUEL));
         environment.add_filter("tag", tag);
         environment.add_filter("field", field);
+        environment.add_filter("number", number);
         environment
             .add_template_owned(NAME, text.replace("\r\n", "\n"))
             .map_err(invalid)?;
@@ -64,7 +69,7 @@ impl Template {
         }
         // The library finds an unknown filter only when it comes to it.
         if let Err(error) = template.render_captured_to(
-            Serde(json!({ "timestamp": 0, "qos": 1 })),
+            Serde(json!({ "timestamp": 0, "timestamp_us": 0, "qos": 1 })),
             Bounded(Vec::new()),
         ) && matches!(
             error.kind(),
@@ -87,15 +92,25 @@ impl Template {
             };
             Ok(out.write_str(&text)?)
         });
+        let is_new = used.contains("timestamp_us")
+            || text
+                .split('|')
+                .skip(1)
+                .any(|rest| rest.trim_start().starts_with("number"));
         Ok(Self {
             environment,
+            level: if is_new {
+                FeatureLevel::SINK_TIMES
+            } else {
+                FeatureLevel::SINKS
+            },
             format,
             reads_json: used.contains("json"),
         })
     }
 
     /// An error is the reason of a dead letter.
-    pub fn render(&self, record: &SinkRecord) -> Result<Bytes, String> {
+    pub fn render(&self, record: &SinkRecord, payload: &[u8]) -> Result<Bytes, String> {
         if record
             .payload
             .iter()
@@ -110,7 +125,12 @@ impl Template {
         variables["levels"] = record.topic.split('/').collect();
         let mut hint = String::new();
         if self.reads_json {
-            match serde_json::from_str(record.payload.as_deref().unwrap_or_default()) {
+            // Firmware in C often sends the null byte that ends its text.
+            let end = payload
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1);
+            match serde_json::from_slice(&payload[..end]) {
                 Ok(json) => variables["json"] = json,
                 Err(error) => hint = format!("; the payload is not JSON: {error}"),
             }
@@ -196,6 +216,21 @@ fn field(value: Value) -> Result<Value, Error> {
     }
 }
 
+/// Writes a number, also one in quotes. The first value of a field in InfluxDB fixes its type, so nothing else may pass.
+fn number(value: Value) -> Result<Value, Error> {
+    let quoted = value
+        .as_str()
+        .and_then(|text| text.trim().parse::<f64>().ok());
+    match (value.kind(), quoted.filter(|number| number.is_finite())) {
+        (ValueKind::Undefined | ValueKind::Number, _) => Ok(value),
+        (_, Some(number)) => Ok(number.into()),
+        _ => Err(Error::new(
+            ErrorKind::InvalidOperation,
+            "the value is no number",
+        )),
+    }
+}
+
 fn escaped(text: &str, special: &[char]) -> String {
     let pair = |one: char| [special.contains(&one).then_some('\\'), Some(one)];
     text.chars().flat_map(pair).flatten().collect()
@@ -214,7 +249,7 @@ mod tests {
             payload: Some(payload.into()),
             ..SinkRecord::default()
         };
-        Template::new(text, format)?.render(&record)
+        Template::new(text, format)?.render(&record, payload.as_bytes())
     }
 
     #[test]
@@ -241,6 +276,14 @@ mod tests {
     }
 
     #[test]
+    fn numbers_are_read_as_firmware_sends_them() {
+        for payload in ["{\"t\": 1.5}\0\0", r#"{"t": " 1.5"}"#] {
+            let rendered = render("{{ json.t | number }}", HttpFormat::Lines, payload);
+            assert_eq!(rendered.unwrap(), "1.5");
+        }
+    }
+
+    #[test]
     fn an_error_names_its_cause() {
         for (text, payload, cause) in [
             ("{{ topic", "", "`http.template`: syntax"),
@@ -257,6 +300,8 @@ mod tests {
                 "at `json.a | field`: undefined",
             ),
             ("{{ json.a }}", "x", "not JSON"),
+            ("{{ json | number }}", r#""NaN""#, "no number"),
+            ("{{ json | number }}", "null", "no number"),
             ("{{ payload | tag }}", "a\\", "backslash"),
             (
                 "{% for _ in range(json) %}{% for _ in range(json) %}{% endfor %}{% endfor %}",

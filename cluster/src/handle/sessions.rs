@@ -298,10 +298,14 @@ impl DurableSession {
         });
     }
 
-    /// Proposes the outcomes so far at once, and tells `watcher` this sequence number when they are committed.
-    pub fn await_record(&self, sequence: u64, watcher: &Weak<dyn QueueWatcher>) {
+    /// Proposes the outcomes so far at once, and tells `watcher` these sequence numbers when they are committed.
+    pub fn await_record(
+        &self,
+        sequences: impl Iterator<Item = u64>,
+        watcher: &Weak<dyn QueueWatcher>,
+    ) {
         self.incarnation.acks.add(self.group, |acks| {
-            acks.handle_awaited(self.key(), sequence, watcher);
+            acks.handle_awaited(self.key(), sequences, watcher);
             Due::Now
         });
     }

@@ -106,6 +106,9 @@ pub struct Stamp {
     /// Set for a dead letter.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
+    /// Like `time_ms`, in microseconds. It rises with each stamp of a node. 0 in the stamps of 0.5.0.
+    #[prost(uint64, tag = "6")]
+    pub time_us: u64,
 }
 /// The lanes of one session group that get a copy of a message.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

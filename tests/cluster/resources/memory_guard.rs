@@ -8,6 +8,9 @@ use flotte_tests::cluster::{launches, steady};
 use flotte_tests::{
     Broker, Client, Cluster, Launch, Version, admin, block_on, connect, publish, skip, until,
 };
+use futures::future::join_all;
+
+use crate::common::{durable, take};
 
 const QUOTA_EXCEEDED: u8 = 0x97;
 const MIB: f64 = 1_048_576.0;
@@ -160,5 +163,43 @@ fn a_node_in_a_small_cgroup_refuses_retained_messages_and_starts_again() {
         let mut client = Client::connect(node.mqtt(), Version::V5, connect("p")).await;
         assert!(retain(&mut client, 0, 0).await < 0x80);
         assert!(retain(&mut client, stored, 128 << 10).await < 0x80);
+    });
+}
+
+/// The queues hold each broadcast once, but each connection encodes it.
+#[test]
+fn a_fleet_that_returns_at_once_to_broadcasts_stays_below_the_mark() {
+    const DEVICES: usize = 800;
+    const COUNT: usize = 150;
+    let node = steady(Launch::new("fleet"))
+        .env("FLOTTE_LIMITS__MEMORY_HIGH_WATER", "160 MiB")
+        .start();
+    block_on(async {
+        let come = async |number: usize| {
+            let packet = durable(Version::V311, &format!("d{number}")).keep_alive(0);
+            Client::connect(node.mqtt(), Version::V311, packet).await
+        };
+        join_all((0..DEVICES).map(async |number| {
+            let mut device = come(number).await;
+            device.subscribe("all", 1).await;
+            device.leave().await;
+        }))
+        .await;
+        let mut publisher = Client::connect(node.mqtt(), Version::V311, connect("p")).await;
+        for _ in 0..COUNT {
+            publisher
+                .publish(publish("all").qos1(1).payload([0; 4_000]))
+                .await;
+        }
+        let mut devices = join_all((0..DEVICES).map(come)).await;
+        for device in &mut devices {
+            take(device, 1).await;
+        }
+        let used =
+            admin::metric(node.admin(), "process_resident_memory_bytes").expect("the metric");
+        assert!(used < 160.0 * MIB, "{} MiB", used / MIB);
+        for device in devices.iter_mut().step_by(20) {
+            take(device, COUNT - 1).await;
+        }
     });
 }

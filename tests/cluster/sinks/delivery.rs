@@ -181,15 +181,41 @@ fn refused_messages_become_dead_letters_and_can_be_sent_again() {
 fn a_lane_waits_while_the_dead_letters_are_full() {
     let node = Launch::new("one").start();
     let hook = Hook::add(&node, json!({ "paused": true }));
-    hook.answer(|_| 400);
-    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..20).await });
+    hook.answer(|payload| if payload == "20" { 200 } else { 400 });
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..21).await });
     hook.change(&node, json!({ "paused": false, "queue_max_bytes": 1_000 }));
-    assert!(
-        hook.wait(&node, "/state", "down")["error"]
-            .to_string()
-            .contains("no room")
-    );
+    hook.names(&node, "no room");
     hook.change(&node, json!({ "queue_max_bytes": 100_000 }));
     let done = hook.wait(&node, "/queue/messages", 0);
     assert_eq!([&done["dead"], &done["queue"]["overflowed"]], [20, 0]);
+}
+
+#[test]
+fn a_record_that_keeps_failing_alone_becomes_a_dead_letter_whatever_the_status() {
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "paused": true }));
+    hook.answer(|payload| if payload == "3" { 500 } else { 200 });
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..9).await });
+    sinks(&node, &["resume", &hook.name]);
+    hook.expect((0..9).filter(|number| *number != 3));
+    let done = hook.wait(&node, "/queue/messages", 0);
+    assert_eq!([&done["dead"], &done["delivered"]], [1, 8]);
+    assert!(sinks(&node, &["dead", &hook.name]).contains("500 Internal Server Error"));
+}
+
+#[test]
+fn a_target_that_refuses_everything_is_down_and_an_operator_can_skip_a_record() {
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({}));
+    assert_eq!(ctl(node.admin(), &["sinks", "skip", &hook.name]).1, Some(1));
+    hook.answer(|_| 400);
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..50).await });
+    let down = hook.names(&node, "has failed alone");
+    assert_eq!([&down["dead"], &down["queue"]["messages"]], [0, 50]);
+    let skipped = sinks(&node, &["skip", &hook.name]);
+    hook.wait(&node, "/dead", 1);
+    let letter = &hook.get(&node, "/dead")["items"][0];
+    let id = letter["id"].as_str().expect("an id");
+    assert!(skipped.contains(id) && down["error"].to_string().contains(id));
+    Hook::take_over(&node, &hook.name).expect(1..50);
 }

@@ -105,6 +105,13 @@ impl Hook {
         })
     }
 
+    /// Waits until the error of the sink has these words. Returns the sink.
+    fn names(&self, node: &Broker, words: &str) -> Value {
+        until_blocking(START_LIMIT, words, || {
+            Some(self.get(node, "")).filter(|sink| sink["error"].to_string().contains(words))
+        })
+    }
+
     pub(crate) fn get(&self, node: &Broker, rest: &str) -> Value {
         until_blocking(START_LIMIT, "an answer", || {
             admin::json(node.admin(), &format!("/api/v1/sinks/{}{rest}", self.name))

@@ -84,6 +84,8 @@ fn records_survive_a_restore_into_fewer_groups_and_a_recovery() {
     block_on(async {
         publish_numbers(&mut guest(&cluster.nodes[1]).await, &hook.topic("a"), 0..50).await
     });
+    hook.names(&cluster.nodes[2], "has failed alone");
+    sinks(&cluster.nodes[2], &["skip", &hook.name]);
     hook.wait(&cluster.nodes[2], "/queue/messages", 49);
     wait_replicas_agree(&cluster);
     let file = backup(&cluster.nodes[2]);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use flotte_api::Exit;
 use flotte_api::output::note;
-use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkTest};
+use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkTest, Skipping};
 use flotte_text::text_file;
 use flotte_text::visible::{Visible, cut};
 use serde_json::{Map, Value, json};
@@ -40,6 +40,8 @@ pub(super) enum SinksCommand {
     Resume(Named),
     /// Connect to the target, and send an empty batch. Exits with 1 if that fails.
     Test(Named),
+    /// Make a dead letter of each record that has failed alone, so that its lane goes on. Exits with 1 if there is none.
+    Skip(Named),
     /// List the messages that the target has refused.
     Dead {
         /// The name of the sink.
@@ -94,6 +96,19 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 return Ok(Exit::Refused);
             }
             (json!(tested), "the target accepts the sink\n".into())
+        }
+        SinksCommand::Skip(Named { name }) => {
+            let skipping: Skipping = api.post(&path(&name, "/skip"), &json!({}))?;
+            if skipping.ids.is_empty() {
+                json.then(|| write(&pretty(&json!(skipping)))).transpose()?;
+                note("no record has failed alone: see `flotte ctl sinks`");
+                return Ok(Exit::Refused);
+            }
+            let lines = skipping
+                .ids
+                .iter()
+                .map(|id| format!("{} becomes a dead letter\n", Visible(id)));
+            (json!(skipping), lines.collect())
         }
         SinksCommand::Dead { name, drop: false } => {
             return list(api, json, &path(&name, "/dead"), None, dead_table);

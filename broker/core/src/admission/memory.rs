@@ -113,6 +113,11 @@ pub async fn watch_memory(shared: Arc<Shared>) {
             .is_eased
             .store(in_force != high_water, Ordering::Relaxed);
         admission.note_memory(used, in_force);
+        // Thrifty sessions need memory too, so grants end well below the mark.
+        let free = used
+            .zip(high_water)
+            .map(|(used, high_water)| (high_water / 4 * 3).saturating_sub(used));
+        shared.router.buffer_grants.renew(free);
         let shortage = Arc::clone(&shared.limits.read().outbound.shortage);
         shortage.set_severe(admission.is_short_of_memory());
         let is_near = used

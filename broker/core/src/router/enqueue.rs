@@ -117,7 +117,7 @@ impl Router {
             .filter(|(group, _)| Some(*group) != skipped);
         let wanting = wanting.filter(|(_, wants_all)| is_reliable || *wants_all);
         let mut groups = Groups::from_iter(wanting.map(|(group, _)| (*group, None)));
-        matched.add_lanes(message, &mut groups);
+        matched.add_lanes(message, &self.stamp_clock, &mut groups);
         if groups.is_empty() {
             return;
         }

@@ -21,6 +21,9 @@ const BLOCKED_MAX: Duration = Duration::from_secs(5);
 const REPEATED_CHECKS: u32 = 120;
 /// How long a client waits for held messages until its node asks for them. Repeats come ever more rarely.
 const ASK_EVERY: Duration = Duration::from_millis(200);
+/// A page above this size needs a grant. A session without one reads this many copies at a time.
+const SMALL_PAGE_BYTES: u64 = 8 << 10;
+const THRIFTY_COPIES: usize = 32;
 
 impl Router {
     /// Creates the watcher that feeds `session` whenever its durable queue changes.
@@ -46,10 +49,19 @@ impl Router {
         }
         let mut is_readable = true;
         while is_readable && output.wants_stored() && !session.is_ended() {
-            let page = stored.session().page(output.next_stored());
+            let mut page = stored.session().page(output.next_stored());
             if page.is_empty() {
                 output.handle_stored_empty(|next| stored.session().has_had_all(next));
                 break;
+            }
+            if is_large(&page) {
+                let is_thrifty = !self.buffer_grants.take(&stored.grant);
+                output.set_thrifty(is_thrifty);
+                page.truncate(if is_thrifty {
+                    THRIFTY_COPIES
+                } else {
+                    usize::MAX
+                });
             }
             let mut put = |copy| self.put(stored, session, copy, rules.as_deref(), &mut output);
             // A disk error stops the node, so just stop reading.
@@ -125,6 +137,14 @@ impl Router {
         output.enqueue_stored(copy.sequence, stage, void, delivery);
         Ok(())
     }
+}
+
+fn is_large(page: &[QueuedCopy]) -> bool {
+    let mut bytes = 0;
+    page.iter().flat_map(|copy| &copy.message).any(|message| {
+        bytes += message.held_bytes();
+        bytes > SMALL_PAGE_BYTES
+    })
 }
 
 /// The sequences of an open message that may block the queue, and of the next message to read.

@@ -3,6 +3,7 @@
 
 mod access;
 mod announce;
+mod buffer_grants;
 mod completion;
 mod device_replay;
 mod durable_replay;
@@ -22,6 +23,7 @@ mod subscribe_limit;
 mod subscriptions;
 
 use announce::Announcements;
+pub use buffer_grants::{BufferGrants, Grant};
 pub use completion::{AckTarget, Completion};
 pub use enqueue::{DiskVerdict, ForGroups};
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
@@ -97,12 +99,14 @@ pub struct Router {
     /// Local members of shared subscriptions that have a durable queue.
     consumers: Mutex<Consumers>,
     fetched: share::FetchedBytes,
+    pub buffer_grants: BufferGrants,
     ticks: Mutex<share::Ticks>,
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<OutboxKeys>,
     /// The messages with such a key that were routed from here.
     repeats: Repeats,
+    stamp_clock: sinks::StampClock,
     /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
@@ -152,10 +156,12 @@ impl Router {
             shares: Mutex::default(),
             consumers: Mutex::default(),
             fetched: share::FetchedBytes::default(),
+            buffer_grants: BufferGrants::default(),
             ticks: Mutex::default(),
             queue,
             keys: Mutex::default(),
             repeats: Repeats::default(),
+            stamp_clock: sinks::StampClock::default(),
             fences: Mutex::default(),
             will_fences: Mutex::default(),
             has_fences: AtomicBool::new(false),

@@ -15,7 +15,7 @@ use flotte_mqtt::{PacketId, QoS};
 use parking_lot::Mutex;
 
 use super::{Output, Session};
-use crate::router::key_of;
+use crate::router::{Grant, key_of};
 
 /// A connection's handle to its durable session.
 pub struct Durable {
@@ -32,6 +32,7 @@ pub struct Durable {
     pub(crate) is_block_watched: AtomicBool,
     /// A task asks for the messages that the queue holds back.
     pub(crate) is_asking: AtomicBool,
+    pub(crate) grant: Grant,
     /// The window of the previous connection bounds it.
     pub(crate) unstored_repeats: Mutex<Vec<TopicName>>,
     /// The packet ids of each shared subscription.
@@ -56,6 +57,7 @@ impl Durable {
             caught_up: Mutex::default(),
             is_block_watched: AtomicBool::new(false),
             is_asking: AtomicBool::new(false),
+            grant: Grant::default(),
             unstored_repeats: Mutex::default(),
             id_blocks: Mutex::default(),
             sent_end: OnceLock::new(),
@@ -181,8 +183,10 @@ impl Durable {
         } else {
             self.session.settle(&fates, &watcher);
         }
-        for (sequence, _) in settled.iter().filter(|(_, one)| *one == Settled::Awaited) {
-            self.session.await_record(*sequence, &watcher);
+        if fates.len() < settled.len() {
+            let awaited = settled.iter().filter(|(_, one)| *one == Settled::Awaited);
+            self.session
+                .await_record(awaited.map(|(sequence, _)| *sequence), &watcher);
         }
     }
 

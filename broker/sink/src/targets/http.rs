@@ -7,11 +7,12 @@ use flotte_api::sinks::{HttpFormat, HttpTarget};
 use flotte_config::Url;
 use flotte_http::{Connector, Pool, Proxied, USER_AGENT, read_headers, retry_after, root_cause};
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Method, Request, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 
 use super::{Connecting, Connection, Failure, Target};
 use crate::batch::{Item, array_of, lines_of};
+use crate::course::Answer;
 use crate::secrets::Secrets;
 
 /// The status decides. The body is read only within these limits, for an error text and to keep the connection.
@@ -97,10 +98,6 @@ impl Connection for Client {
 impl Client {
     async fn post(&self, items: &[Item]) -> Result<(), Failure> {
         let (service, is_test) = (&self.service, items.is_empty());
-        // The template has left out all records.
-        if !is_test && items.iter().all(|item| item.encoded.is_empty()) {
-            return Ok(());
-        }
         let body = if service.has_lines() {
             lines_of(items)
         } else {
@@ -116,7 +113,12 @@ impl Client {
         let answer = self.pool.request(request).await;
         let (head, mut body) = answer
             .map_err(|error| {
-                Failure::temporary(format!("{}: {}", service.url, root_cause(&error)))
+                let answer = if error.is_connect() {
+                    Answer::Away
+                } else {
+                    Answer::Failed
+                };
+                Failure::new(answer, format!("{}: {}", service.url, root_cause(&error)))
             })?
             .into_parts();
 
@@ -141,14 +143,15 @@ impl Client {
             self.without_secrets(&text)
         };
         let why = format!("{} answers {}: {detail}", service.url, head.status);
-        let retry_after = retry_after(&head.headers, SystemTime::now())
-            .unwrap_or_default()
-            .min(RETRY_AFTER_MAX);
-        Err(Failure {
-            is_refusal,
-            retry_after,
-            ..Failure::temporary(why.trim_end_matches(": "))
-        })
+        let answer = match retry_after(&head.headers, SystemTime::now()) {
+            _ if is_refusal => Answer::Refused,
+            Some(pause) => Answer::Throttled(pause.min(RETRY_AFTER_MAX)),
+            None if head.status == StatusCode::TOO_MANY_REQUESTS => {
+                Answer::Throttled(Duration::ZERO)
+            }
+            None => Answer::Failed,
+        };
+        Err(Failure::new(answer, why.trim_end_matches(": ")))
     }
 
     /// A service may quote the headers of the request, and viewers can read errors.

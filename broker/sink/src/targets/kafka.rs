@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::kafka_quota::unless_throttled;
 use super::{Connecting, Connection, Failure, Target};
 use crate::batch::Item;
+use crate::course::Answer;
 use crate::secrets::Secrets;
 
 const TOPIC_BYTES_MAX: usize = 249;
@@ -194,22 +195,24 @@ impl Drop for Lane {
 impl Producer {
     async fn produce(&self, partition: usize, records: Vec<Record>) -> Result<(), Failure> {
         use ProtocolError::{InvalidRecord, InvalidTimestamp, MessageTooLarge, RecordListTooLarge};
-        let failed = |error: Error| Failure {
-            is_refusal: matches!(
-                error,
-                Error::ServerError {
-                    protocol_error: InvalidRecord
-                        | InvalidTimestamp
-                        | MessageTooLarge
-                        | RecordListTooLarge,
-                    ..
-                }
-            ),
-            ..Failure::temporary(format!(
+        let failure = |answer: Answer, error: &Error| {
+            let why = format!(
                 "topic {}, partition {partition}: {}",
                 self.topic,
-                explained(&error)
-            ))
+                explained(error)
+            );
+            Failure::new(answer, why)
+        };
+        let failed = |error: Error| {
+            let answer = match protocol_error(&error) {
+                Some(InvalidRecord | InvalidTimestamp | MessageTooLarge | RecordListTooLarge) => {
+                    Answer::Refused
+                }
+                // Other partitions may work meanwhile, so that is no evidence.
+                Some(_) => Answer::Away,
+                None => Answer::Failed,
+            };
+            failure(answer, &error)
         };
         let open = || {
             self.client
@@ -218,11 +221,9 @@ impl Producer {
         let client = self.partitions[partition]
             .get_or_try_init(open)
             .await
-            .map_err(failed)?;
-        let throttled = || Failure {
-            retry_after: QUOTA_PAUSE,
-            ..Failure::temporary("the brokers throttle this producer: raise its quota")
-        };
+            .map_err(|error| failure(Answer::Away, &error))?;
+        let why = "the brokers throttle this producer: raise its quota";
+        let throttled = || Failure::new(Answer::Throttled(QUOTA_PAUSE), why);
         let produced = unless_throttled(client.produce(records, Compression::NoCompression)).await;
         produced.ok_or_else(throttled)?.map(drop).map_err(failed)
     }
@@ -251,14 +252,19 @@ fn mechanism_of(sasl: &KafkaSasl) -> Result<fn(Credentials) -> SaslConfig, Strin
     }
 }
 
+fn protocol_error(error: &Error) -> Option<ProtocolError> {
+    let causes = flotte_http::causes(error);
+    match causes.filter_map(|cause| cause.downcast_ref()).last()? {
+        Error::ServerError { protocol_error, .. } => Some(*protocol_error),
+        _ => None,
+    }
+}
+
 /// Leaves out what the library says about its repeats.
 fn explained(error: &Error) -> String {
-    match flotte_http::causes(error)
-        .filter_map(|cause| cause.downcast_ref())
-        .last()
-    {
-        Some(Error::ServerError { protocol_error, .. }) => protocol_error.to_string(),
-        _ => error
+    match protocol_error(error) {
+        Some(known) => known.to_string(),
+        None => error
             .to_string()
             .rsplit("Source: ")
             .next()

@@ -12,8 +12,10 @@ use std::time::Duration;
 use flotte_api::sinks::SinkSettings;
 use flotte_text::visible;
 use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
 
 use crate::batch::Item;
+use crate::course::Answer;
 use crate::secrets::Secrets;
 
 const ERROR_CHARS_MAX: usize = 400;
@@ -27,7 +29,7 @@ pub(crate) trait Target: Send + Sync {
     fn load(self: Arc<Self>, secrets: &Secrets) -> Result<Connecting, String>;
 }
 
-/// The connection of one lane. It is dropped after a timeout or a temporary failure.
+/// The connection of one lane. It is dropped after any failure but a refusal.
 pub(crate) trait Connection: Send {
     /// Succeeds only when the target has stored all items. An empty batch is a test, and stores nothing.
     fn send<'a>(&'a mut self, items: &'a [Item]) -> BoxFuture<'a, Result<(), Failure>>;
@@ -41,30 +43,28 @@ pub(crate) trait Connection: Send {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub why: String,
-    /// The content is the cause, so the same batch would fail again.
-    pub is_refusal: bool,
-    /// The pause that the target asks for.
-    pub retry_after: Duration,
+    pub answer: Answer,
 }
 
 impl Failure {
+    pub fn new(answer: Answer, why: impl Display) -> Self {
+        Self {
+            why: shortened(&why.to_string()),
+            answer,
+        }
+    }
+
+    pub fn away(why: impl Display) -> Self {
+        Self::new(Answer::Away, why)
+    }
+
     /// Refuses a batch for which the target would only close its connection.
     fn if_larger(items: &[Item], bytes_max: usize) -> Result<(), Self> {
         if items.iter().map(|item| item.encoded.len()).sum::<usize>() <= bytes_max {
             return Ok(());
         }
-        Err(Self {
-            is_refusal: true,
-            ..Self::temporary(format!("the record has more than {bytes_max} bytes"))
-        })
-    }
-
-    pub fn temporary(why: impl Display) -> Self {
-        Self {
-            why: shortened(&why.to_string()),
-            is_refusal: false,
-            retry_after: Duration::ZERO,
-        }
+        let why = format!("the record has more than {bytes_max} bytes");
+        Err(Self::new(Answer::Unsendable, why))
     }
 }
 
@@ -83,17 +83,16 @@ pub(crate) fn of(settings: &SinkSettings) -> Result<Arc<dyn Target>, String> {
     )
 }
 
-pub(crate) async fn within(
+/// Fails with `answer` if an attempt takes longer than `limit`, from `began` on.
+pub(crate) async fn within<T>(
+    began: Instant,
     limit: Duration,
-    attempt: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
-    let late = |_| {
-        Failure::temporary(format!(
-            "timeout: no answer within {} ms",
-            limit.as_millis()
-        ))
-    };
-    tokio::time::timeout(limit, attempt).await.map_err(late)?
+    answer: Answer,
+    attempt: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let why = || format!("timeout: no answer within {} ms", limit.as_millis());
+    let result = timeout_at(began + limit, attempt).await;
+    result.map_err(|_| Failure::new(answer, why()))?
 }
 
 /// Makes one short line of an error, which may quote a client or a target.

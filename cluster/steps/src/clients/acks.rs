@@ -97,17 +97,15 @@ impl Acks {
         is_urgent || self.runs >= RUNS_MAX
     }
 
-    /// Records that a connection waits for the commit of a copy's outcome, which this batch or an earlier one holds.
+    /// Records that a connection waits for the commit of the outcomes of these copies, which this batch or an earlier one holds.
     pub fn handle_awaited(
         &mut self,
         key: QueueKey,
-        sequence: u64,
+        sequences: impl Iterator<Item = u64>,
         watcher: &Weak<dyn QueueWatcher>,
     ) {
-        self.queues
-            .entry(key)
-            .or_default()
-            .notify(sequence, watcher);
+        let runs = self.queues.entry(key).or_default();
+        sequences.for_each(|sequence| runs.notify(sequence, watcher));
     }
 
     /// Tells whether so few outcomes of a queue are pending that they may wait for [`GATHER_LAZY`].

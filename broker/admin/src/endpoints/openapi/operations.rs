@@ -19,7 +19,7 @@ use flotte_api::retained::{
     DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
-use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest};
+use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest, Skipping};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
 use flotte_api::status::{SessionGroup, Status};
 use flotte_api::subscriptions::{
@@ -344,6 +344,13 @@ fn sinks(api: &mut Document) {
     api.add("POST /sinks/{name}/test", "testSink", "Send an empty batch")
         .ok::<SinkTest>()
         .errors(&[404]);
+    api.add(
+        "POST /sinks/{name}/skip",
+        "skipRecords",
+        "Make dead letters of the records that have failed alone",
+    )
+    .answer::<Skipping>(202, "Their lanes have the order")
+    .errors(&[404]);
     api.add(
         "GET /sinks/{name}/dead",
         "listDeadLetters",

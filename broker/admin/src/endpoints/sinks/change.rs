@@ -46,6 +46,12 @@ pub(crate) async fn set(
         let (sink, plan) = merge(shared, known.as_deref(), &asked)
             .await
             .map_err(|why| invalid(&cut(&why, ERROR_CHARS_MAX)))?;
+        obstacle(
+            shared,
+            "templates with `timestamp_us` or `number`",
+            plan.level(),
+        )
+        .map_or(Ok(()), Err)?;
         if known
             .as_ref()
             .is_some_and(|known| known.record.lanes != sink.record.lanes)

@@ -1,11 +1,11 @@
-//! Lists, resends and drops the dead letters of a sink.
+//! Makes, lists, resends and drops the dead letters of a sink.
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use flotte_api::page::{Page, PageQuery};
-use flotte_api::sinks::{DeadLetter, Resending};
+use flotte_api::sinks::{DeadLetter, Resending, Skipping};
 use flotte_cluster::handle::Refused;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::Sink;
@@ -90,6 +90,18 @@ pub(crate) async fn discard(
     Ok(StatusCode::NO_CONTENT)
 }
 
+pub(crate) async fn skip(
+    State(context): State<Context>,
+    Path(name): Path<String>,
+) -> Result<(StatusCode, Json<Skipping>), Response> {
+    find(&context.shared, &name)?;
+    let answers = queries::ask_all(&context.shared, &Skip { name })
+        .await
+        .given;
+    let ids = answers.into_iter().flat_map(|(_, ids)| ids).collect();
+    Ok((StatusCode::ACCEPTED, Json(Skipping { ids })))
+}
+
 async fn advance(shared: &Shared, sink: &Sink, command: AdvanceLane) -> Result<(), Response> {
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
     let lane = shared
@@ -135,5 +147,21 @@ impl queries::Query for FindDead {
             Page::of_one_node(items, next)
         };
         erased::spawn_blocking(read).await.ok()
+    }
+}
+
+/// Tells a node to skip the records that have failed alone in its lanes.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Skip {
+    name: String,
+}
+
+impl queries::Query for Skip {
+    const NAME: &'static str = "skip_records";
+    type Answer = Vec<String>;
+
+    async fn answer(self, context: Context) -> Self::Answer {
+        let sink = context.shared.cluster().sink(&self.name);
+        sink.map_or(Vec::new(), |sink| context.sink_outages.skip(&sink))
     }
 }

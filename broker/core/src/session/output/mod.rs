@@ -201,6 +201,11 @@ impl Output {
         self.outbound.stored_done_end()
     }
 
+    /// See [`Outbound::set_thrifty`].
+    pub fn set_thrifty(&mut self, is_thrifty: bool) {
+        self.outbound.set_thrifty(is_thrifty);
+    }
+
     /// See [`Outbound::awaits_stored`].
     pub fn awaits_stored(&self) -> bool {
         self.outbound.awaits_stored()

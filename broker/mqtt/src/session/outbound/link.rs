@@ -78,6 +78,8 @@ pub(super) enum Flag {
     Paced = 2,
     /// The caller wants to know when that window is full.
     Watched = 4,
+    /// See `Outbound::set_thrifty`.
+    Thrifty = 8,
 }
 
 /// How topics are rewritten for a client.

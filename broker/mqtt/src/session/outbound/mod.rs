@@ -36,6 +36,9 @@ use stored::StoredHalf;
 use window::Slot;
 pub use window::WINDOW_MAX;
 
+/// See [`Outbound::set_thrifty`].
+const THRIFTY_BYTES: usize = 4 << 10;
+
 /// The copies that are queued or in flight to a client.
 ///
 /// - Input: `handle_*`, [`connect`](Self::connect), [`disconnect`](Self::disconnect).
@@ -219,6 +222,7 @@ impl Outbound {
                 break;
             }
         }
+        self.renew_skips();
         tally
     }
 
@@ -327,7 +331,7 @@ impl Outbound {
     }
 
     fn send_next_reliable(&mut self, now_ms: u64, dst: &mut BytesMut, tally: &mut Tally) -> bool {
-        self.pause_for_skips(now_ms);
+        self.skip_unsent(now_ms);
         if !self.may_send_front() {
             return false;
         }
@@ -399,7 +403,7 @@ impl Outbound {
                 first.delivery.qos == QoS::AtMostOnce && first.delivery.message.is_ordered;
             (needs_no_window || self.window_allows() && self.is_id_free(first))
                 && !self.queue.is_behind_qos0(first)
-                && !self.is_paused_for_skips()
+                && !self.waits_for_skips(first)
         })
     }
 
@@ -410,7 +414,10 @@ impl Outbound {
     }
 
     fn has_capacity(&self, dst: &BytesMut) -> bool {
-        self.link.as_ref().is_some_and(Link::is_open) && dst.len() < self.config.dst_bytes_max
+        self.link.as_ref().is_some_and(|link| {
+            let has_enough = dst.len() >= THRIFTY_BYTES && link.has(Flag::Thrifty);
+            link.is_open() && dst.len() < self.config.dst_bytes_max && !has_enough
+        })
     }
 
     fn write_pubrel(&self, id: PacketId, reason: ReasonCode, dst: &mut BytesMut) -> Tally {

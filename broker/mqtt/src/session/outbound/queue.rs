@@ -129,6 +129,14 @@ impl Queue {
         self.next_sequence
     }
 
+    /// The waiting QoS 1 and 2 copies, in their order. Their messages must stay.
+    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Waiting> {
+        self.fifos
+            .get_mut()
+            .into_iter()
+            .flat_map(|fifos| &mut fifos.reliable)
+    }
+
     /// The sequence of the first ordinary copy.
     pub(super) fn first_ordinary(&self) -> Option<u64> {
         let mut reliable = self.fifos.get()?.reliable.iter();

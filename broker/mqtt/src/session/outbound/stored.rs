@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BytesMut;
 
 use super::Outbound;
-use super::link::Dup;
+use super::link::{Dup, Flag, Link};
 use super::outcome::{AckOutcome, Acked, Outcome, Settled, Stage};
 use super::queue::{Queue, Waiting};
 use super::window::{IdRange, Slot, WINDOW_MAX};
@@ -15,7 +15,6 @@ use crate::packet::{PacketId, QoS};
 use crate::reason::ReasonCode;
 use crate::session::message::Delivery;
 use crate::session::tally::Tally;
-use crate::topic::TopicName;
 
 /// No more stored copies are requested while this many wait for the window.
 const AHEAD: usize = 64;
@@ -28,6 +27,8 @@ const HELD_BYTES: usize = 64 << 10;
 const TRACED_HELD_BYTES: usize = 4 << 20;
 /// The largest size of a copy that is [`Settled::Written`]. It stays in the queue a little longer.
 const SMALL_BYTES: usize = 2 << 10;
+/// A copy that waits for [`Skips`] is sent at most this long after its expiry.
+const JUDGED_MS_MAX: u64 = 250;
 
 /// The session's local state for its stored copies.
 #[derive(Debug, Default)]
@@ -37,6 +38,8 @@ pub(super) struct StoredHalf {
     /// The outcomes of the QoS 2 copies that are released instead of being sent again. The window bounds them.
     withheld: BTreeMap<u64, Settled>,
     skips: Option<Box<Skips>>,
+    /// One past the last copy that was settled while earlier ones waited.
+    skipped_end: u64,
     /// The number of copies enqueued but not sent.
     pub(super) waiting: usize,
     /// One past the last sequence enqueued.
@@ -51,14 +54,13 @@ pub(super) struct StoredHalf {
 }
 
 /// The QoS 2 copies that were skipped as expired or outdated, until the cluster has recorded that. If this node died meanwhile, the
-/// next one would send them, because they may have been sent. So a later copy on one of their topics must wait.
+/// next one would send them, because they may have been sent. So later QoS 2 copies must wait.
 #[derive(Debug, Default)]
 struct Skips {
-    /// At most [`AHEAD`].
-    topics: BTreeSet<TopicName>,
-    last_sequence: u64,
-    /// Sending has paused.
-    is_awaited: bool,
+    /// The window bounds them.
+    unrecorded: BTreeSet<u64>,
+    /// When the wait began. That time decides what has expired until sending goes on, or else one wait would follow the other.
+    judged_ms: Option<u64>,
 }
 
 impl Outbound {
@@ -90,6 +92,13 @@ impl Outbound {
             .as_ref()
             .is_some_and(|stored| stored.waiting == 0);
         is_drained && self.wants_stored() && self.window_allows()
+    }
+
+    /// A thrifty session encodes little ahead of its socket, because the node is short of memory.
+    pub fn set_thrifty(&mut self, is_thrifty: bool) {
+        if let Some(link) = &mut self.link {
+            link.set(Flag::Thrifty, is_thrifty);
+        }
     }
 
     /// Makes acknowledgements return their stored copies, also if many are in flight.
@@ -129,7 +138,9 @@ impl Outbound {
 
     /// Stops sending stored copies. Returns the first unsent sequence; the cluster may drop and renumber copies from there on.
     pub fn end_stored(&mut self) -> u64 {
-        let end = self.stored_sent_end();
+        // The cluster expects no settled copy among the unsent ones.
+        let skipped_end = self.stored.as_ref().map_or(0, |stored| stored.skipped_end);
+        let end = self.stored_sent_end().max(skipped_end);
         if let Some(stored) = &mut self.stored {
             (stored.is_ended, stored.waiting, stored.next) = (true, 0, end);
             self.queue.clear_ordinary();
@@ -238,42 +249,67 @@ impl Outbound {
         }
     }
 
-    /// Settles a stored copy that was never sent, and whose outcome the next connection could not tell.
-    fn skip_unsent(&mut self, waiting: &Waiting, settled: Settled) {
-        self.settle(waiting.sequence, settled);
-        let is_qos2 = waiting.delivery.qos == QoS::ExactlyOnce;
-        if let Some(stored) = self.stored.as_mut().filter(|_| is_qos2) {
-            let skips = stored.skips.get_or_insert_default();
-            skips
-                .topics
-                .insert(waiting.delivery.message.topic.compact());
-            skips.last_sequence = waiting.sequence;
-        }
-    }
-
-    /// Pauses sending if the first waiting copy must not pass the [`Skips`].
-    pub(super) fn pause_for_skips(&mut self, now_ms: u64) {
+    /// If the first waiting copy must be skipped, settles all such copies as far as the window reaches. So they share one commit.
+    pub(super) fn skip_unsent(&mut self, now_ms: u64) {
         let Some(stored) = self.stored.as_deref_mut() else {
             return;
         };
-        let Some(skips) = stored.skips.as_mut().filter(|skips| !skips.is_awaited) else {
+        let judged_ms = stored.skips.as_ref().and_then(|skips| skips.judged_ms);
+        let judged_ms = judged_ms
+            .filter(|at| now_ms < at + JUDGED_MS_MAX)
+            .unwrap_or(now_ms);
+        let outcome = |copy: &Waiting| {
+            let is_new = copy.range == IdRange::Ordinary && copy.stage == Stage::New;
+            (is_new && copy.delivery.qos == QoS::ExactlyOnce).then_some(())?;
+            match copy.void {
+                // [MQTT-3.3.2-5]
+                None => (copy.delivery.message.is_expired(judged_ms)).then_some(Settled::Expired),
+                void => void.filter(|void| *void == Settled::Delivered),
+            }
+        };
+        if self.queue.front().and_then(outcome).is_none() {
             return;
-        };
-        let would_pass = |first: &Waiting| {
-            let message = &first.delivery.message;
-            first.void.is_none()
-                && !message.is_expired(now_ms)
-                && skips.topics.contains(&message.topic)
-        };
-        if skips.topics.len() >= AHEAD || self.queue.front().is_some_and(would_pass) {
-            skips.is_awaited = true;
-            stored.settled.push((skips.last_sequence, Settled::Awaited));
+        }
+        let window = self.link.as_ref().map_or(0, Link::window);
+        let mut free = window.saturating_sub(self.flight.used());
+        let skips = stored.skips.get_or_insert_default();
+        skips.judged_ms = Some(judged_ms);
+        for copy in self.queue.waiting_mut() {
+            if let Some(settled) = outcome(copy) {
+                copy.void = Some(Settled::Awaited);
+                skips.unrecorded.insert(copy.sequence);
+                (stored.settled)
+                    .extend([settled, Settled::Awaited].map(|one| (copy.sequence, one)));
+                stored.skipped_end = stored.skipped_end.max(copy.sequence + 1);
+            } else if copy.void.is_none() {
+                free = free.saturating_sub(1);
+                if free == 0 {
+                    break;
+                }
+            }
         }
     }
 
-    pub(super) fn is_paused_for_skips(&self) -> bool {
+    /// Tells whether a waiting copy must not pass the [`Skips`].
+    pub(super) fn waits_for_skips(&self, copy: &Waiting) -> bool {
         let skips = self.stored.as_ref().and_then(|one| one.skips.as_ref());
-        skips.is_some_and(|skips| skips.is_awaited)
+        let first = skips.and_then(|skips| skips.unrecorded.first());
+        first.is_some_and(|first| {
+            let is_sent = copy.range == IdRange::Ordinary && copy.void.is_none();
+            is_sent && copy.delivery.qos == QoS::ExactlyOnce && *first < copy.sequence
+        })
+    }
+
+    /// Call it after sending: the clock decides again what has expired, unless the next copy still waits.
+    pub(super) fn renew_skips(&mut self) {
+        let waits = |first: &Waiting| self.waits_for_skips(first) && self.window_allows();
+        let is_waiting = self.queue.front().is_some_and(waits);
+        if let Some(stored) = self.stored.as_mut().filter(|_| !is_waiting) {
+            stored.skips.take_if(|skips| {
+                skips.judged_ms = None;
+                skips.unrecorded.is_empty()
+            });
+        }
     }
 
     /// Settles a stored copy after the client's last acknowledgement. That does not prove that a withheld copy has arrived.
@@ -294,12 +330,10 @@ impl Outbound {
     /// Sends PUBREL for these QoS 2 copies, after the cluster has recorded their PUBREC [MQTT-4.3.3-4]. It also ends the pause after
     /// [`Settled::Awaited`].
     pub fn handle_recorded(&mut self, sequences: &[u64], dst: &mut BytesMut) -> Tally {
-        if let Some(stored) = &mut self.stored {
-            // Outcomes are recorded in their order.
-            let last = sequences.iter().max();
-            stored
-                .skips
-                .take_if(|skips| last >= Some(&skips.last_sequence));
+        if let Some(skips) = self.stored.as_mut().and_then(|one| one.skips.as_mut()) {
+            for sequence in sequences {
+                skips.unrecorded.remove(sequence);
+            }
         }
         let mut tally = Tally::default();
         for sequence in sequences {
@@ -367,13 +401,13 @@ impl Outbound {
             *tally += self.write_pubrel(id, ReasonCode::Success, dst);
             self.flight
                 .push(IdRange::Ordinary, sequence, Slot::Released);
-        } else if !is_begun && waiting.void == Some(Settled::Delivered) {
-            self.skip_unsent(&waiting, Settled::Delivered);
+        } else if waiting.void == Some(Settled::Awaited) {
+            // `skip_unsent` has settled it.
         } else if let Some(settled) = waiting.void {
             self.skip_stored(sequence, is_begun, settled);
-        } else if !is_begun && waiting.delivery.message.is_expired(now_ms) {
+        } else if qos != QoS::ExactlyOnce && waiting.delivery.message.is_expired(now_ms) {
             // [MQTT-3.3.2-5]
-            self.skip_unsent(&waiting, Settled::Expired);
+            self.settle(sequence, Settled::Expired);
         } else if qos == QoS::AtMostOnce && stage == Stage::Repeated {
             // At most once: a previous connection may have sent the copy.
             self.settle(sequence, Settled::Delivered);
@@ -425,6 +459,7 @@ mod tests {
     use crate::session::DropReason;
     use crate::session::message::testing::Tag;
     use crate::session::{Message, OutboundConfig, Peer};
+    use crate::topic::TopicName;
 
     struct Bench(Outbound, BytesMut);
 
@@ -591,29 +626,35 @@ mod tests {
     }
 
     #[test]
-    fn a_qos_2_copy_waits_until_the_skipped_ones_of_its_topic_are_recorded() {
+    fn qos_2_copies_wait_for_one_record_of_all_skips_in_the_window() {
+        let mut bench = Bench::new(3);
+        for (sequence, payload) in (0..).zip(["old", "a", "old", "b", "old", "c", "old"]) {
+            bench
+                .0
+                .enqueue_stored(sequence, Stage::New, None, copy(payload, 2));
+        }
+        bench.send();
+        assert!(bench.written().is_empty() && !bench.0.wants_write());
+        let skipped = [0, 2, 4].map(|at| [(at, Settled::Expired), (at, Settled::Awaited)]);
+        assert_eq!(bench.0.take_settled(), skipped.concat());
+        bench.ack(|out, dst| out.handle_recorded(&[0, 2], dst));
+        bench.send();
+        assert_eq!(bench.written(), ["a/2", "b/4"]);
+        bench.ack(|out, dst| out.handle_recorded(&[4], dst));
+        bench.send();
+        assert_eq!(bench.written(), ["c/6"]);
+    }
+
+    #[test]
+    fn a_connection_that_ends_reports_its_skipped_copies_as_sent() {
         let mut bench = Bench::new(9);
-        let mut other = copy("other", 2);
-        Arc::get_mut(&mut other.message).unwrap().topic = "u".try_into().unwrap();
-        bench.put(0, Stage::New, copy("old", 2));
-        bench.put(1, Stage::New, other);
-        bench.put(2, Stage::New, copy("old", 2));
-        bench.put(3, Stage::New, copy("new", 2));
+        for (sequence, payload) in (0..).zip(["old", "a", "old", "b"]) {
+            bench
+                .0
+                .enqueue_stored(sequence, Stage::New, None, copy(payload, 2));
+        }
         bench.send();
-        assert_eq!(bench.written(), ["other/2"]);
-        assert!(!bench.0.wants_write());
-        let settled = [
-            (0, Settled::Expired),
-            (2, Settled::Expired),
-            (2, Settled::Awaited),
-        ];
-        assert_eq!(bench.0.take_settled(), settled);
-        bench.ack(|out, dst| out.handle_recorded(&[1], dst));
-        bench.send();
-        assert!(bench.written().is_empty());
-        bench.ack(|out, dst| out.handle_recorded(&[2], dst));
-        bench.send();
-        assert_eq!(bench.written(), ["new/4"]);
+        assert_eq!(bench.0.end_stored(), 3);
     }
 
     #[test]

@@ -1,0 +1,332 @@
+//! Lanes against a model of a far end that throttles, hangs, and refuses some or all. The time is simulated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CLAIM: usize = 2_000;
+const FAILURES: [Answer; 2] = [Answer::Refused, Answer::Failed];
+
+fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// A record by its lane and its number.
+type Record = (usize, u64);
+
+/// The answer of a far end to records at some time, and how long it takes.
+trait FarEnd: FnMut(&[Record], Duration) -> (Answer, Duration) {}
+
+impl<F: FnMut(&[Record], Duration) -> (Answer, Duration)> FarEnd for F {}
+
+/// Fails for each batch with a bad record.
+fn choking(answer: Answer, is_bad: impl Fn(Record) -> bool) -> impl FarEnd {
+    move |records: &[Record], _| match records.iter().any(|one| is_bad(*one)) {
+        true if answer == Answer::TimedOut => (answer, TIMEOUT),
+        true => (answer, ms(2)),
+        false => (Answer::Taken, ms(2)),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Load {
+    lanes: usize,
+    /// For each lane.
+    publishers: u64,
+    records: u64,
+    every: Duration,
+}
+
+impl Load {
+    fn backlog(records: u64) -> Self {
+        Self {
+            lanes: 1,
+            publishers: 1,
+            records,
+            every: Duration::ZERO,
+        }
+    }
+
+    fn fleet(records: u64, every: Duration) -> Self {
+        Self {
+            lanes: 8,
+            publishers: 3,
+            records,
+            every,
+        }
+    }
+}
+
+struct Lane {
+    course: Course,
+    waiting: BTreeSet<u64>,
+    arrived: u64,
+    next: Next,
+    out: Option<(Attempt, Vec<Record>)>,
+}
+
+#[derive(Default)]
+struct Outcome {
+    stored: Vec<Record>,
+    dead: Vec<Record>,
+    requests: usize,
+    /// The records in all requests.
+    sent: usize,
+    took: Duration,
+}
+
+impl Outcome {
+    fn is_in_order(&self, load: Load) -> bool {
+        let mut last = BTreeMap::new();
+        self.stored.iter().all(|(lane, number)| {
+            last.insert((lane, number % load.publishers), number) < Some(number)
+        })
+    }
+
+    /// Asserts that all other records have arrived, once and in order.
+    #[track_caller]
+    fn expect(&self, load: Load, dead: &[Record]) {
+        assert_eq!(self.dead, dead);
+        assert_eq!(
+            self.stored.len() + dead.len(),
+            load.lanes * load.records as usize
+        );
+        assert!(self.is_in_order(load));
+    }
+}
+
+/// Runs until the lanes are empty, or for `limit`.
+fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
+    let (start, mut rng) = (Instant::now(), StdRng::seed_from_u64(load.records));
+    let (mut health, mut outcome) = (Health::default(), Outcome::default());
+    let mut lanes = Vec::from_iter((0..load.lanes).map(|_| Lane {
+        course: Course::new(500, TIMEOUT),
+        waiting: BTreeSet::new(),
+        arrived: 0,
+        next: Next::Batch,
+        out: None,
+    }));
+    let mut due = BTreeSet::from_iter((0..load.lanes).map(|at| (ms(3 * at as u64), at)));
+    while let Some((now, at)) = due.pop_first().filter(|(now, _)| *now < limit) {
+        let (lane, mut wait) = (&mut lanes[at], Duration::ZERO);
+        outcome.took = now;
+        while lane.arrived < load.records && load.every * lane.arrived as u32 <= now {
+            lane.waiting.insert(lane.arrived);
+            lane.arrived += 1;
+        }
+        if let Some((attempt, records)) = lane.out.take() {
+            if attempt.answer == Answer::Taken {
+                lane.waiting
+                    .retain(|number| records.binary_search(&(at, *number)).is_err());
+                outcome.stored.extend(records);
+            }
+            lane.next = lane.course.handle(&attempt, &mut health);
+        }
+        let claimed = lane.waiting.iter().take(CLAIM).copied();
+        let mut numbers = Vec::new();
+        match std::mem::replace(&mut lane.next, Next::Batch) {
+            Next::Batch => numbers.extend(claimed.take(lane.course.size())),
+            Next::Pause(pause) => wait = pause.mul_f64(rng.random_range(1.0..1.1)),
+            Next::Witness => {
+                let waiting = claimed.map(|number| (number, number % load.publishers));
+                numbers.extend(lane.course.choose_witness(waiting));
+                if numbers.is_empty() {
+                    lane.next = Next::Pause(lane.course.pause());
+                }
+            }
+            Next::Bury => {
+                outcome
+                    .dead
+                    .extend(lane.waiting.pop_first().map(|number| (at, number)));
+                lane.course.handle_buried();
+            }
+        }
+        if let (Some(first), Some(last)) = (numbers.first(), numbers.last()) {
+            let records = Vec::from_iter(numbers.iter().map(|number| (at, *number)));
+            lane.course.begin(&health);
+            let answer;
+            (answer, wait) = far_end(&records, now);
+            (outcome.requests, outcome.sent) = (outcome.requests + 1, outcome.sent + records.len());
+            let attempt = Attempt {
+                numbers: *first..=*last,
+                count: records.len(),
+                began: start + now,
+                ended: start + now + wait,
+                answer,
+            };
+            lane.out = Some((attempt, records));
+        } else if lane.waiting.is_empty() {
+            if lane.arrived == load.records {
+                continue;
+            }
+            wait = ms(20);
+        }
+        due.insert((now + wait, at));
+    }
+    outcome
+}
+
+#[test]
+fn a_bad_record_becomes_a_dead_letter_in_few_requests() {
+    let load = Load::backlog(500);
+    for (answer, requests_max, time_max) in
+        [(Answer::Refused, 20, 100), (Answer::Failed, 40, 12_000)]
+    {
+        for bad in 0..500 {
+            let outcome = run(load, ms(60_000), choking(answer, |one| one.1 == bad));
+            outcome.expect(load, &[(0, bad)]);
+            assert!(
+                outcome.requests <= requests_max,
+                "{} for {bad}",
+                outcome.requests
+            );
+            assert!(outcome.took <= ms(time_max), "{:?} for {bad}", outcome.took);
+        }
+    }
+}
+
+#[test]
+fn a_run_of_bad_records_ends_with_the_next_good_one() {
+    for (answer, count) in [(Answer::Refused, 100), (Answer::Failed, 10)] {
+        let load = Load::backlog(count + 1);
+        let outcome = run(load, ms(90_000), choking(answer, |one| one.1 < count));
+        outcome.expect(load, &Vec::from_iter((0..count).map(|number| (0, number))));
+    }
+}
+
+#[test]
+fn a_device_whose_records_are_all_bad_holds_up_no_other() {
+    let (load, is_bad) = (Load::fleet(600, ms(200)), |(lane, number): Record| {
+        lane == 0 && number % 3 == 0
+    });
+    for answer in FAILURES {
+        let outcome = run(load, ms(130_000), choking(answer, is_bad));
+        outcome.expect(
+            load,
+            &Vec::from_iter((0..200).map(|number| (0, 3 * number))),
+        );
+    }
+}
+
+#[test]
+fn a_record_that_makes_the_target_hang_becomes_a_dead_letter() {
+    let load = Load::fleet(600, ms(1_000));
+    let far_end = choking(Answer::TimedOut, |one| one == (0, 20));
+    run(load, ms(700_000), far_end).expect(load, &[(0, 20)]);
+}
+
+#[test]
+fn a_bad_record_waits_while_the_target_has_taken_no_other() {
+    for answer in FAILURES {
+        let outcome = run(Load::backlog(1), ms(600_000), choking(answer, |_| true));
+        assert!(outcome.dead.is_empty() && outcome.requests < 150);
+    }
+}
+
+#[test]
+fn an_outage_of_any_kind_makes_no_dead_letter_and_keeps_the_order() {
+    let throttled = Answer::Throttled(ms(1_000));
+    for answer in [
+        Answer::Refused,
+        Answer::Failed,
+        Answer::TimedOut,
+        Answer::Away,
+        throttled,
+    ] {
+        for load in [Load::backlog(500), Load::fleet(300, ms(100))] {
+            for (from, seconds) in [(0, 1), (0, 7), (0, 100), (5, 2), (5, 20), (5, 400)] {
+                let outage = ms(from * 1_000)..ms((from + seconds) * 1_000);
+                let far_end = |_: &[Record], now| match answer {
+                    _ if !outage.contains(&now) => (Answer::Taken, ms(2)),
+                    Answer::TimedOut => (answer, TIMEOUT),
+                    _ => (answer, ms(2)),
+                };
+                run(load, outage.end + ms(40_000), far_end).expect(load, &[]);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_target_that_fails_at_random_makes_no_dead_letter() {
+    let load = Load::fleet(300, ms(100));
+    for seed in 0..20 {
+        for share in [0.02, 0.2, 0.5] {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let far_end = |_: &[Record], _| match rng.random_bool(share) {
+                true => (Answer::Failed, ms(2)),
+                false => (Answer::Taken, ms(2)),
+            };
+            run(load, ms(600_000), far_end).expect(load, &[]);
+        }
+    }
+}
+
+/// An outage may end between a failure and its witness, which then arrives first.
+#[test]
+fn a_target_that_flaps_makes_no_dead_letter_and_rarely_changes_the_order() {
+    let load = Load::fleet(300, ms(100));
+    let swapped = (2..22).filter(|period_s| {
+        let far_end = |_: &[Record], now: Duration| match now.as_secs() % period_s {
+            0 => (Answer::Taken, ms(2)),
+            _ => (Answer::Failed, ms(2)),
+        };
+        let outcome = run(load, ms(3_600_000), far_end);
+        assert!(outcome.dead.is_empty() && outcome.stored.len() == 2_400);
+        !outcome.is_in_order(load)
+    });
+    assert!(swapped.count() <= 1);
+}
+
+#[test]
+fn a_limit_of_one_request_a_second_carries_full_batches() {
+    for answer in [Answer::Failed, Answer::Throttled(Duration::ZERO)] {
+        let one = Load {
+            every: ms(20),
+            ..Load::backlog(1_000)
+        };
+        for (load, limit) in [(one, 25_000), (Load::fleet(125, ms(160)), 60_000)] {
+            let mut free_at = Duration::ZERO;
+            let far_end = |_: &[Record], now| {
+                if now < free_at {
+                    return (answer, ms(1));
+                }
+                free_at = now + ms(1_000);
+                (Answer::Taken, ms(2))
+            };
+            run(load, ms(limit), far_end).expect(load, &[]);
+        }
+    }
+}
+
+#[test]
+fn a_slow_target_gets_batches_that_it_finishes_in_time() {
+    let load = Load::backlog(15_000);
+    let outcome = run(load, Duration::MAX, |records: &[Record], _| {
+        match TIMEOUT * 4 / 3 * records.len() as u32 / 500 {
+            took if took < TIMEOUT => (Answer::Taken, took),
+            _ => (Answer::TimedOut, TIMEOUT),
+        }
+    });
+    outcome.expect(load, &[]);
+    assert_eq!(outcome.sent, 15_500);
+}
+
+#[test]
+fn a_limit_on_the_size_of_a_request_costs_few_attempts() {
+    let load = Load::backlog(10_000);
+    for answer in FAILURES {
+        let outcome = run(load, ms(10_000), |records: &[Record], _| {
+            match records.len() {
+                ..=40 => (Answer::Taken, ms(2)),
+                _ => (answer, ms(2)),
+            }
+        });
+        outcome.expect(load, &[]);
+        assert!(outcome.requests < 400, "{}", outcome.requests);
+    }
+}
