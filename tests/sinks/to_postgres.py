@@ -25,9 +25,9 @@ def holds_in_order(database, table, count):
 
 
 @contextlib.contextmanager
-def locked(database, table):
+def locked(database, table, statement="LOCK {}"):
     with subprocess.Popen(database.psql(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as psql:
-        print(f"BEGIN; LOCK {table}; SELECT 'locked';", file=psql.stdin, flush=True)
+        print(f"BEGIN; {statement.format(table)}; SELECT 'locked';", file=psql.stdin, flush=True)
         equal(psql.stdout.readline(), "locked\n")
         yield
 
@@ -61,8 +61,8 @@ def test_the_statement_of_the_guide_and_its_dead_letters(nodes, database):
         sink.ctl("resend")
         until(lambda: database.sql("SELECT id FROM readings WHERE celsius = 200"), hot["id"])
         until(lambda: [letter["id"] for letter in sink.ctl("dead")["items"]], [garbage["id"]])
-        sink.burst("fast", [("readings/fast", payload) for payload in [b"{}", *(b'{"t": %d}' % number for number in range(200))]])
-        sink.drains(dead=2, delivered=203)
+        sink.burst("fast", [("readings/fast", payload) for payload in [b"{}", b'{"t": "nan"}', *(b'{"t": %d}' % number for number in range(200))]])
+        sink.drains(dead=3, delivered=203)
     equal(database.sql("SELECT count(DISTINCT at) FROM readings WHERE device = 'fast'"), "200")
 
 
@@ -78,6 +78,20 @@ def test_a_reading_for_which_a_trigger_raises_becomes_a_dead_letter(nodes, datab
         sink.drains(dead=1, delivered=9)
         assert "not seven" in sink.ctl("dead")["items"][0]["reason"]
     equal(database.sql("SELECT string_agg(payload, '' ORDER BY seq) FROM raising"), "012345689")
+
+
+def test_a_procedure_that_commits_and_a_locked_row_make_no_dead_letter(nodes, database):
+    database.sql("CREATE TABLE latest (device text PRIMARY KEY, value text); INSERT INTO latest VALUES ('pump-0', '');"
+                 "CREATE PROCEDURE keep(records jsonb) LANGUAGE plpgsql AS $$ DECLARE one jsonb; BEGIN "
+                 "FOR one IN SELECT jsonb_array_elements(records) LOOP SET LOCAL lock_timeout = 20; "
+                 "INSERT INTO latest VALUES (one ->> 'clientid', one ->> 'payload') ON CONFLICT (device) DO UPDATE SET value = excluded.value; "
+                 "COMMIT; END LOOP; END $$")
+    with nodes.sink("latest", postgres=target(database, statement="CALL keep($1)")) as sink:
+        with locked(database, "latest", "UPDATE {} SET value = ''"):
+            sink.publish([1], DEVICES)
+            sink.becomes(lambda state: "55P03" in str(state["error"]) and state["delivered"])
+        sink.drains(delivered=len(DEVICES))
+    equal(database.sql("SELECT count(*) FROM latest WHERE value = '1'"), str(len(DEVICES)))
 
 
 def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):

@@ -11,6 +11,7 @@ use flotte_cluster::sinks::{LaneId, Sink};
 use flotte_cluster::wire::{Overflow, QueueLimits};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use crate::course::{Answer, Health};
@@ -23,6 +24,8 @@ use crate::template::Template;
 pub struct Plan {
     pub settings: SinkSettings,
     pub(crate) health: Mutex<Health>,
+    /// Each attempt holds it. One that needs the target alone holds it for writing.
+    pub(crate) turns: RwLock<()>,
     template: Option<Template>,
     target: Arc<dyn Target>,
     secrets: Secrets,
@@ -76,6 +79,7 @@ impl Plan {
             target: targets::of(&settings)?,
             settings,
             health: Mutex::default(),
+            turns: RwLock::default(),
             template,
             secrets,
         })

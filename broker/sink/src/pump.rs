@@ -11,12 +11,12 @@ use flotte_cluster::handle::{Cluster, LaneView, QueueWatcher, QueuedCopy, Refuse
 use flotte_cluster::sinks::Sink;
 use flotte_cluster::wire::{AdvanceLane, Fate, SettledRun};
 use futures::future::{BoxFuture, OptionFuture, try_join_all};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::batch::{Batch, Item};
-use crate::course::{Answer, Attempt, Course, Next};
+use crate::course::{Answer, Attempt, Course, Next, with_jitter};
 use crate::outages::{Outages, Suspect};
 use crate::plan::Plan;
 use crate::record::Stamped;
@@ -24,8 +24,11 @@ use crate::targets::{Connection, Failure, shortened, within};
 
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;
-/// A lane that needs a witness claims at least this many messages.
-const WITNESSES_MIN: u64 = 64;
+/// A lane that needs a witness claims up to this much. A claim stays in memory.
+const WITNESSES_MAX: u64 = 5_000;
+const WITNESS_BYTES_MAX: u64 = 64 << 20;
+/// The longest wait for the attempts of other lanes.
+const TURN_WITHIN: Duration = Duration::from_secs(2);
 /// Outcomes wait this long for the next claim, to share its commit.
 const SETTLE_WITHIN: Duration = Duration::from_millis(50);
 /// After a stop, a batch in flight has this long to finish. It would otherwise be sent twice.
@@ -62,6 +65,11 @@ struct Pump<'a> {
     settled: Vec<SettledRun>,
     settle_at: Option<Instant>,
 }
+
+type Turn<'a> = (
+    Option<RwLockReadGuard<'a, ()>>,
+    Option<RwLockWriteGuard<'a, ()>>,
+);
 
 #[derive(Default)]
 struct Changes(Notify);
@@ -158,7 +166,7 @@ impl Assignment {
     }
 }
 
-impl Pump<'_> {
+impl<'a> Pump<'a> {
     async fn run(&mut self, changes: &Changes) -> Result<(), Refused> {
         let Assignment {
             sink,
@@ -243,11 +251,21 @@ impl Pump<'_> {
         while next == Next::Witness {
             next = match self.find_witness().await? {
                 Some(witness) => self.attempt(vec![witness]).await?,
-                None => Next::Pause(self.course.pause()),
+                None => {
+                    let end = self.assignment.lane.view().map_or(0, |view| view.end);
+                    self.course
+                        .handle_no_witness(end.saturating_sub(self.next + self.ahead.len() as u64))
+                }
             };
         }
         match next {
-            Next::Pause(pause) => self.wait(pause).await,
+            Next::Pause(pause) => {
+                self.wait(pause).await;
+                // Another publisher may wait behind a long run of bad messages.
+                if self.course.is_stuck() {
+                    self.claim_witnesses().await?;
+                }
+            }
             Next::Bury => self.bury_first(self.why.clone()).await?,
             Next::Batch | Next::Witness => {}
         }
@@ -273,13 +291,21 @@ impl Pump<'_> {
         let (Some((first, _)), Some((last, _))) = (batch.fates.first(), batch.fates.last()) else {
             return Ok(Next::Batch);
         };
+        let turn = self.turn().await;
         let (numbers, count, began) = (*first..=*last, batch.fates.len(), Instant::now());
-        self.course.begin(&self.plan.health.lock());
+        self.course
+            .begin(&self.plan.health.lock(), began.into_std());
         let result = match batch.is_empty(self.plan) {
             true => Ok(Answer::Empty),
             false => self.send(&batch.items).await.map(|()| Answer::Taken),
         };
+        drop(turn);
+        let view = result
+            .is_err()
+            .then(|| self.assignment.lane.view())
+            .flatten();
         let attempt = Attempt {
+            is_lane_full: view.is_some_and(|view| is_nearly_full(&view)),
             numbers,
             count,
             began: began.into_std(),
@@ -297,6 +323,18 @@ impl Pump<'_> {
         Ok(next)
     }
 
+    /// Waits for the other lanes, but not for one that hangs.
+    fn turn(&self) -> impl Future<Output = Turn<'a>> + use<'a> {
+        let (turns, is_alone) = (&self.plan.turns, self.course.needs_target_alone());
+        let wait = async move {
+            match is_alone {
+                true => (None, Some(turns.write().await)),
+                false => (Some(turns.read().await), None),
+            }
+        };
+        async { timeout(TURN_WITHIN, wait).await.unwrap_or_default() }
+    }
+
     /// Returns `None` after a disk error.
     fn batch_of(&mut self, copies: &[QueuedCopy]) -> Option<Batch> {
         let Assignment { cluster, lane, .. } = self.assignment;
@@ -307,20 +345,33 @@ impl Pump<'_> {
     }
 
     async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
+        let claimed_end = |lane: &SinkLane| lane.view().map_or(0, |view| view.claimed_end);
         let lane = &self.assignment.lane;
-        let view = lane.view().unwrap_or_default();
-        let found = self.choose_witness(view.claimed_end);
-        if found.is_some() || view.claimed_end == view.end {
-            return Ok(found);
+        Ok(match self.choose_witness(claimed_end(lane)) {
+            None if self.claim_witnesses().await? => self.choose_witness(claimed_end(lane)),
+            found => found,
+        })
+    }
+
+    /// Returns whether the claim may have grown. No limit drops a claimed message, so half of a small queue stays unclaimed. Refused
+    /// messages need no such room, because they leave a full lane.
+    async fn claim_witnesses(&mut self) -> Result<bool, Refused> {
+        let lane = &self.assignment.lane;
+        let Some(view) = lane.view().filter(|_| self.claims()) else {
+            return Ok(false);
+        };
+        let part = if self.course.is_refused() { 1 } else { 2 };
+        let claim_messages = (u64::from(view.limits.messages) / part).clamp(2, WITNESSES_MAX);
+        let may_grow = view.claimed_end < view.end.min(view.first + claim_messages);
+        if may_grow {
+            let command = AdvanceLane {
+                claim_messages,
+                claim_bytes: WITNESS_BYTES_MAX.min(view.limits.bytes / part),
+                ..self.advance(0)
+            };
+            lane.advance(command).await?;
         }
-        let mut command = self.advance(CLAIMED_BATCHES);
-        command.claim_messages = command.claim_messages.max(WITNESSES_MIN);
-        if view.claimed_end == self.next + 1 && view.bytes > command.claim_bytes {
-            // The first message may fill a claim by itself.
-            (command.claim_messages, command.claim_bytes) = (2, u64::MAX);
-        }
-        lane.advance(command).await?;
-        Ok(self.choose_witness(lane.view().unwrap_or_default().claimed_end))
+        Ok(may_grow)
     }
 
     fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
@@ -400,7 +451,7 @@ impl Pump<'_> {
         self.wait(pause).await;
     }
 
-    /// Reports the last failure, and pauses. Lanes that have failed together return at different times.
+    /// Reports the last failure, and pauses.
     async fn wait(&mut self, pause: Duration) {
         let Assignment {
             sink,
@@ -414,7 +465,8 @@ impl Pump<'_> {
             let (id, number) = (first.id(), self.next);
             let (client, name) = (shortened(&first.stamp.client), &sink.record.name);
             error += &format!(
-                "; the record {id} of the client {client} has failed alone: `flotte ctl sinks skip {name}` makes it a dead letter"
+                "; the messages wait. The first is the record {id} of the client {client}, which has failed alone. If only that record is \
+                 at fault, `flotte ctl sinks skip {name}` makes it a dead letter"
             );
             let skip = CancellationToken::new();
             self.suspect.get_or_insert(Suspect { number, id, skip });
@@ -424,7 +476,7 @@ impl Pump<'_> {
         tokio::select! {
             () = stop.cancelled() => {}
             Some(()) = OptionFuture::from(skip) => {}
-            () = sleep(pause.mul_f64(rand::random_range(1.0..1.1))) => {}
+            () = sleep(with_jitter(pause, rand::random())) => {}
         }
     }
 
@@ -447,4 +499,10 @@ impl Pump<'_> {
             ..AdvanceLane::default()
         }
     }
+}
+
+fn is_nearly_full(view: &LaneView) -> bool {
+    let is_near = |size: u64, limit: u64| size >= limit - limit / 8;
+    is_near(view.end - view.first, view.limits.messages.into())
+        || is_near(view.bytes, view.limits.bytes)
 }

@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use flotte_tests::Version::V5;
+use flotte_tests::broker::START_LIMIT;
+use flotte_tests::run::until_blocking;
 use flotte_tests::service::Reply;
 use flotte_tests::wire::prop;
 use flotte_tests::{Client, Launch, admin, block_on, props, publish, will};
@@ -218,4 +220,28 @@ fn a_target_that_refuses_everything_is_down_and_an_operator_can_skip_a_record() 
     let id = letter["id"].as_str().expect("an id");
     assert!(skipped.contains(id) && down["error"].to_string().contains(id));
     Hook::take_over(&node, &hook.name).expect(1..50);
+}
+
+#[test]
+fn a_run_of_refused_records_blocks_neither_a_small_claim_nor_a_small_queue() {
+    let node = Launch::new("one").start();
+    let status_of = |payload: &str| if payload.len() < 3 { 400 } else { 200 };
+    let hook = Hook::add(&node, json!({ "batch_max_messages": 1 }));
+    hook.answer(status_of);
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 30..110).await });
+    hook.expect(100..110);
+    hook.wait(&node, "/dead", 70);
+
+    let small = Hook::add(
+        &node,
+        json!({ "queue_max_messages": 10, "overflow": "drop-new" }),
+    );
+    small.answer(status_of);
+    block_on(async { publish_numbers(&mut guest(&node).await, &small.topic("a"), 0..10).await });
+    until_blocking(START_LIMIT, "room in the lane", || {
+        (small.get(&node, "")["queue"]["messages"].as_u64() < Some(10)).then_some(())
+    });
+    block_on(async { publish_numbers(&mut guest(&node).await, &small.topic("a"), 100..101).await });
+    small.expect(100..101);
+    small.wait(&node, "/dead", 10);
 }

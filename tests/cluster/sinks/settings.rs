@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::{Hook, merged, post, sinks};
 use crate::backup::guest;
+use crate::common::ctl;
 
 #[test]
 fn a_wrong_setting_is_named_and_changes_nothing() {
@@ -23,6 +24,7 @@ fn a_wrong_setting_is_named_and_changes_nothing() {
             400,
             "exactly one target",
         ),
+        (json!({ "topics": ["$SYS/broker/#"] }), 400, "no sink"),
         (json!({ "topics": [] }), 400, "`topics`"),
         (json!({ "topics": ["a/#/b"] }), 400, "a/#/b"),
         (json!({ "topic": "a" }), 400, "unknown field `topic`"),
@@ -86,7 +88,18 @@ fn a_wrong_setting_is_named_and_changes_nothing() {
         json!([before])
     );
     assert_eq!(post(&node, "", before.clone()), (200, before));
+    hook.change(
+        &node,
+        json!({ "topics": ["$SYS/#"], "http": { "url": format!("{url}write?p=hush") } }),
+    );
+    node.wait_logged("write?...");
     assert!(!node.whole_log().contains("hush"));
+    let why = ctl(
+        node.admin(),
+        &["why", &format!("$sink/{}", hook.name), "$SYS/broker/uptime"],
+    )
+    .0;
+    assert!(why.contains("No node routes this topic"), "{why}");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 //! **Evidence decides, not the code of an error.** A code only says how much evidence is needed (`rules`).
 //!
 //! 1. A batch that keeps failing is split, until one message fails *alone*.
-//! 2. That message becomes a dead letter if it goes on failing while the target takes others.
-//! 3. Those come from any lane of the node. If none does, the lane sends a later message ahead, as a *witness*.
+//! 2. That message becomes a dead letter if the target then takes another one, and it still fails.
+//! 3. That *evidence* may come from any lane of the node. If none has it, the lane sends a later message ahead, as a *witness*.
 //!
 //! So a target that refuses everything makes no dead letters, and one bad message does not block its lane.
 
@@ -14,21 +14,27 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 pub(crate) use health::Health;
+use health::{Success, is_recent};
 use pace::Pace;
-use rules::{Rule, Trial};
+use rules::Rule;
 
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_millis(4_500);
-/// An outage may end between a failure and its witness. So only a failure this quick lets a witness pass its own publisher.
-const QUICK: Duration = Duration::from_secs(1);
-/// For the same reason, such witnesses come only at every so many pauses, after this many have failed.
-const PASSING_EVERY: u32 = 12;
+const JITTER_MAX: Duration = Duration::from_millis(500);
+/// The longest pause while the target takes other batches. A lane that waits longer would never get its turn at a limited target.
+const ALIVE_PAUSE_MAX: Duration = Duration::from_millis(600);
+/// Two attempts are close if such a pause lies between them, with its jitter.
+const CLOSE: Duration = Duration::from_millis(950);
+/// An outage may end just before a witness, which then passes good messages. So witnesses of the same publisher may take only this
+/// part of the time since the first message failed, and this much more if they begin at once. Lanes that fail together share both.
+const PASSING_PART: u32 = 100;
+const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
 
 /// The end of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +64,8 @@ pub(crate) struct Attempt {
     pub began: Instant,
     pub ended: Instant,
     pub answer: Answer,
+    /// The lane is about to drop messages. A dead letter is better than that.
+    pub is_lane_full: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +74,7 @@ pub(crate) enum Next {
     Batch,
     /// The same after this time.
     Pause(Duration),
-    /// Send the message that [`Course::choose_witness`] names, or else call [`Course::pause`].
+    /// Send the message that [`Course::choose_witness`] names, or else call [`Course::handle_no_witness`].
     Witness,
     /// Make a dead letter of the first message, and call [`Course::handle_buried`].
     Bury,
@@ -79,10 +87,21 @@ pub(crate) struct Course {
     /// The lane of dead letters needs no evidence, because a letter that fails only goes to its end.
     holds_dead_letters: bool,
     head: Head,
-    doubt: Option<Doubt>,
-    /// The witnesses that have failed. The claim of the lane bounds them.
-    failed_witnesses: BTreeSet<u64>,
-    is_witness_out: bool,
+    /// The latest success that counts for this lane.
+    success: Option<Success>,
+    flaked_at: Option<Instant>,
+    /// The last message of the batch that is being searched, and when that batch failed.
+    search: Option<(u64, Instant)>,
+    /// The witnesses that have failed, and when. The claim of the lane bounds them.
+    failed_witnesses: BTreeMap<u64, Instant>,
+    /// Set while a witness is in flight.
+    witness: Option<Passes>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Passes {
+    Others,
+    OwnPublisher,
 }
 
 /// What has happened to the attempts that begin with the first message of the lane.
@@ -90,22 +109,23 @@ pub(crate) struct Course {
 struct Head {
     number: u64,
     pauses: u32,
+    is_target_alive: bool,
     /// The size of the smallest batch that has failed, and the answer to the latest.
     failure: Option<(usize, Answer)>,
-    is_alone: bool,
+    /// When that one began and ended.
+    failed_at: Option<(Instant, Instant)>,
+    /// When the message has first failed alone, and how often it was then repeated at once.
+    alone_since: Option<Instant>,
+    repeats: u32,
     strikes: u32,
-    /// How many more witnesses may go before the next pause, and whether they may pass their own publisher.
+    /// How many more witnesses may go before the next pause.
     witnesses: u32,
-    may_pass: bool,
-}
-
-/// The messages of a batch that has failed.
-#[derive(Debug, Clone, Copy)]
-struct Doubt {
-    last: u64,
-    since: Instant,
-    /// When the target has last taken other messages, since that failure.
-    evidence: Option<Instant>,
+    /// One of its own publisher has gone since its last attempt.
+    has_passed: bool,
+    /// The time that witnesses of its own publisher may take, what they have taken, and what the next one will take.
+    passing_max: Duration,
+    passing: Duration,
+    took: Duration,
 }
 
 impl Course {
@@ -114,9 +134,11 @@ impl Course {
             pace: Pace::new(size_max, timeout),
             holds_dead_letters: false,
             head: Head::default(),
-            doubt: None,
-            failed_witnesses: BTreeSet::new(),
-            is_witness_out: false,
+            success: None,
+            flaked_at: None,
+            search: None,
+            failed_witnesses: BTreeMap::new(),
+            witness: None,
         }
     }
 
@@ -133,31 +155,46 @@ impl Course {
 
     /// Tells whether the first message has failed alone.
     pub fn is_stuck(&self) -> bool {
-        self.head.is_alone
+        self.head.alone_since.is_some()
+    }
+
+    /// Tells whether the other lanes of the node must wait for the next attempt. They may hold all requests that the target allows at once.
+    pub fn needs_target_alone(&self) -> bool {
+        self.head.strikes > 0
+            && self.witness.is_none()
+            && matches!(self.head.failure, Some((_, Answer::Failed)))
+    }
+
+    /// Tells whether its last failure was a refusal.
+    pub fn is_refused(&self) -> bool {
+        matches!(self.head.failure, Some((_, Answer::Refused)))
     }
 
     /// Only what the target has taken before an attempt is evidence. A later success may mean that an outage has ended.
-    pub fn begin(&mut self, health: &Health) {
-        if let Some(doubt) = &mut self.doubt {
-            doubt.evidence = doubt.evidence.max(health.taken_after(doubt.since));
+    /// After a long pause, only a refusal can use it: the target may have been up for a moment in between.
+    pub fn begin(&mut self, health: &Health, now: Instant) {
+        let is_close = |(began, ended): (Instant, Instant)| {
+            now - ended <= CLOSE && health.success.is_some_and(|success| success.began >= began)
+        };
+        if self.is_refused() || self.head.failed_at.is_some_and(is_close) {
+            self.success = self.success.max(health.success);
         }
     }
 
     pub fn handle(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
-        if std::mem::take(&mut self.is_witness_out) {
-            return self.handle_witness(attempt, health);
-        }
         let number = *attempt.numbers.start();
-        if number != self.head.number {
+        if self.witness.is_none() && number != self.head.number {
             self.head = Head {
                 number,
                 ..Head::default()
             };
             self.failed_witnesses = self.failed_witnesses.split_off(&number);
         }
-        match attempt.answer {
-            Answer::Taken | Answer::Empty => self.handle_taken(attempt, health),
-            Answer::Away => Next::Pause(self.pause()),
+        self.head.is_target_alive = health.is_alive(attempt.ended);
+        match (self.witness.take(), attempt.answer) {
+            (Some(passes), _) => self.handle_witness(passes, attempt, health),
+            (_, Answer::Taken | Answer::Empty) => self.handle_taken(attempt, health),
+            (_, Answer::Away) => Next::Pause(self.pause()),
             _ => self.handle_failed(attempt, health),
         }
     }
@@ -168,17 +205,42 @@ impl Course {
         &mut self,
         waiting: impl IntoIterator<Item = (u64, P)>,
     ) -> Option<u64> {
-        let (mut publishers, mut passing) = (HashSet::new(), None);
-        let in_order = waiting.into_iter().find_map(|(number, publisher)| {
+        let (mut publishers, mut failed, mut untried) = (HashSet::new(), None, None);
+        for (number, publisher) in waiting {
             let is_next = publishers.insert(publisher);
-            (number != self.head.number && !self.failed_witnesses.contains(&number))
-                .then_some(())?;
-            passing.get_or_insert(number);
-            is_next.then_some(number)
-        });
-        let chosen = in_order.or(passing.filter(|_| self.head.may_pass));
-        self.is_witness_out = chosen.is_some();
-        chosen
+            if number == self.head.number {
+                continue;
+            } else if self.failed_witnesses.contains_key(&number) {
+                failed.get_or_insert(number);
+            } else if is_next {
+                self.witness = Some(Passes::Others);
+                return Some(number);
+            } else {
+                untried.get_or_insert(number);
+            }
+        }
+        // A witness from before the last pause may have failed only for an outage. No later message may pass it then.
+        let head = &mut self.head;
+        let again = failed.filter(|_| !head.has_passed);
+        let count = 1 + u32::from(again.is_some());
+        (head.passing + head.took * count < head.passing_max).then_some(())?;
+        let chosen = again.or(untried)?;
+        (head.has_passed, head.witnesses) = (true, head.witnesses + count - 1);
+        self.witness = Some(Passes::OwnPublisher);
+        Some(chosen)
+    }
+
+    /// `waiting` messages of the lane have no outcome. A refused one that is the last needs no witness, if the target has taken another
+    /// part of its batch.
+    pub fn handle_no_witness(&mut self, waiting: u64) -> Next {
+        let has_taken = |(last, since): (u64, Instant)| {
+            last >= self.head.number && self.evidence(since).is_some()
+        };
+        if waiting == 1 && self.is_refused() && self.search.is_some_and(has_taken) {
+            Next::Bury
+        } else {
+            Next::Pause(self.pause())
+        }
     }
 
     /// The first message has become a dead letter.
@@ -189,8 +251,14 @@ impl Course {
 
     /// Each pause is twice as long as the one before.
     pub fn pause(&mut self) -> Duration {
-        let pause = PAUSE_MAX.min(PAUSE_MIN * (1 << self.head.pauses.min(10)));
-        self.head.pauses = self.head.pauses.saturating_add(1);
+        let head = &mut self.head;
+        let max = if head.is_target_alive {
+            ALIVE_PAUSE_MAX
+        } else {
+            PAUSE_MAX
+        };
+        let pause = max.min(PAUSE_MIN * (1 << head.pauses.min(10)));
+        head.pauses = head.pauses.saturating_add(1);
         pause
     }
 
@@ -201,107 +269,133 @@ impl Course {
         };
         match (attempt.answer, failure.filter(is_flake)) {
             (Answer::Empty, _) => {}
-            (_, None) => self.note_taken(attempt, health),
-            (_, Some((_, answer))) => {
-                health.handle_flake(attempt.ended);
-                if answer == Answer::Refused {
-                    health.handle_misjudged(attempt.ended);
-                }
-                self.doubt = None;
-                self.failed_witnesses.clear();
-                self.pace.handle_flake();
-            }
+            (_, None) => self.note_success(attempt, health),
+            (_, Some((_, answer))) => self.note_flake(answer, attempt.ended, health),
         }
         self.pace.handle_taken(attempt.count, attempt.took());
         Next::Batch
     }
 
-    fn note_taken(&mut self, attempt: &Attempt, health: &mut Health) {
-        health.handle_taken(attempt.began, attempt.ended);
-        if let Some(doubt) = &mut self.doubt {
-            doubt.evidence = Some(attempt.ended);
+    fn note_success(&mut self, &Attempt { began, ended, .. }: &Attempt, health: &mut Health) {
+        self.success = Some(Success { began, ended });
+        health.handle_taken(self.success, ended);
+    }
+
+    fn note_flake(&mut self, answer: Answer, now: Instant, health: &mut Health) {
+        health.handle_taken(None, now);
+        if is_recent(self.flaked_at.replace(now), now) {
+            health.flaked_at = Some(now);
+            if answer == Answer::Refused {
+                health.misjudged_at = Some(now);
+            }
         }
+        self.search = None;
+        self.failed_witnesses.clear();
+        self.pace.handle_flake();
     }
 
     fn handle_failed(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
-        let (count, answer, number) = (attempt.count, attempt.answer, self.head.number);
-        let is_doubted =
-            |doubt: Doubt| number <= doubt.last || self.failed_witnesses.contains(&number);
-        if !self.doubt.is_some_and(is_doubted) {
+        let (count, answer) = (attempt.count, attempt.answer);
+        if self.search.is_none_or(|(last, _)| last < self.head.number) {
+            self.search = Some((*attempt.numbers.end(), attempt.ended));
             health.handle_failed();
-            self.doubt = Some(Doubt {
-                last: *attempt.numbers.end(),
-                since: attempt.ended,
-                evidence: None,
-            });
         }
         let least = self
             .head
             .failure
             .map_or(count, |(least, _)| least.min(count));
         self.head.failure = Some((least, answer));
+        self.head.failed_at = Some((attempt.began, attempt.ended));
         if answer == Answer::TimedOut && count > 1 {
             self.pace.handle_timeout(count);
             return Next::Pause(self.pause());
         }
-        let rule = Rule::of(answer, health, attempt.ended);
+        let rule = Rule::of(answer, health, self.head.alone_since, attempt.ended);
         if self.head.pauses < rule.split_from && !self.pace.is_searching() {
             return self.pause_for(answer);
         }
         self.pace.split(count);
-        self.head.is_alone = count == 1;
-        match rule.trial {
-            Some(_) if count > 1 => Next::Batch,
-            Some(trial) => self.judge(trial, attempt, health),
-            None => {
-                self.head.strikes = 0;
-                self.pause_for(answer)
-            }
+        if count == 1 {
+            let as_witness = self.failed_witnesses.get(&self.head.number).copied();
+            self.head
+                .alone_since
+                .get_or_insert(as_witness.unwrap_or(attempt.ended));
+        }
+        match self.head.alone_since {
+            _ if rule.witnesses == 0 => self.pause_for(answer),
+            Some(since) if count == 1 => self.judge(rule, since, attempt, health),
+            _ => Next::Batch,
         }
     }
 
-    /// The first message has failed alone.
-    fn judge(&mut self, trial: Trial, attempt: &Attempt, health: &mut Health) -> Next {
-        let is_fresh = |at: Instant| attempt.began.duration_since(at) <= trial.evidence_within;
-        let evidence = self.doubt.and_then(|doubt| doubt.evidence);
-        let is_certain = self.holds_dead_letters || attempt.answer == Answer::Unsendable;
-        if is_certain || evidence.is_some_and(is_fresh) {
+    /// The first message has failed alone again, or for the first time.
+    fn judge(
+        &mut self,
+        rule: Rule,
+        since: Instant,
+        attempt: &Attempt,
+        health: &mut Health,
+    ) -> Next {
+        let is_fresh = |at: Instant| attempt.began.duration_since(at) <= rule.evidence_within;
+        let needs_none = self.holds_dead_letters
+            || attempt.answer == Answer::Unsendable
+            || attempt.answer == Answer::Refused && attempt.is_lane_full;
+        if needs_none || self.evidence(since).is_some_and(is_fresh) {
             self.head.strikes += 1;
-            if self.head.strikes < trial.strikes {
-                return Next::Pause(trial.pause);
+            if self.head.strikes < rule.strikes {
+                return if rule.pause.is_zero() {
+                    Next::Batch
+                } else {
+                    Next::Pause(rule.pause)
+                };
             }
-            if attempt.answer == Answer::Failed && !is_certain {
-                health.handle_buried(attempt.ended);
+            if attempt.answer == Answer::Failed && !needs_none {
+                health.buried_at = Some(attempt.ended);
             }
             return Next::Bury;
         }
-        let is_turn = |later: u32| later < PASSING_EVERY || later.is_multiple_of(PASSING_EVERY);
-        let later = self.head.pauses.checked_sub(trial.passing_from);
-        self.head.may_pass = match attempt.answer {
-            Answer::Refused => later.is_some(),
-            _ => {
-                attempt.took() <= QUICK
-                    && later.is_some_and(is_turn)
-                    && !health.has_flaked(attempt.ended)
-            }
+        let head = &mut self.head;
+        // The strikes of several outages must not add up. But any evidence is old after a timeout.
+        if attempt.answer != Answer::TimedOut {
+            head.strikes = 0;
+        }
+        if head.repeats < rule.repeats {
+            head.repeats += 1;
+            return Next::Batch;
+        }
+        (head.witnesses, head.has_passed, head.took) = (rule.witnesses, false, attempt.took());
+        let (part, lanes) = (
+            (attempt.ended - since) / PASSING_PART,
+            health.failing().clamp(1, 8),
+        );
+        head.passing_max = match rule.passing_from {
+            0 => (part + PASSING_AT_ONCE) / lanes + head.took,
+            from if head.pauses >= from => part / lanes,
+            _ => Duration::ZERO,
         };
-        self.head.witnesses = trial.witnesses;
         Next::Witness
     }
 
-    fn handle_witness(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
+    /// When the target has taken a batch that was sent after `since`. An earlier one may have passed just before an outage.
+    fn evidence(&self, since: Instant) -> Option<Instant> {
+        let success = self.success.filter(|success| success.began >= since);
+        success.map(|success| success.ended)
+    }
+
+    fn handle_witness(&mut self, passes: Passes, attempt: &Attempt, health: &mut Health) -> Next {
         match attempt.answer {
             Answer::Taken => {
-                self.note_taken(attempt, health);
+                self.note_success(attempt, health);
                 return Next::Batch;
             }
             Answer::Empty => return Next::Witness,
             Answer::Throttled(_) | Answer::Away => return self.pause_for(attempt.answer),
             _ => {}
         }
-        self.failed_witnesses.insert(*attempt.numbers.start());
-        if let Some(doubt) = &mut self.doubt {
-            (doubt.since, doubt.evidence) = (attempt.ended, None);
+        self.failed_witnesses
+            .insert(*attempt.numbers.start(), attempt.ended);
+        if passes == Passes::OwnPublisher {
+            self.head.passing += attempt.took();
         }
         self.head.witnesses -= 1;
         if self.head.witnesses > 0 {
@@ -317,6 +411,11 @@ impl Course {
             _ => self.pause(),
         })
     }
+}
+
+/// Lengthens a pause by a random `part`, from 0 to 1. Otherwise lanes return together, or the same one always first.
+pub(crate) fn with_jitter(pause: Duration, part: f64) -> Duration {
+    pause + (pause / 2).min(JITTER_MAX).mul_f64(part)
 }
 
 impl Attempt {

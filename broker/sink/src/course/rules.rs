@@ -2,69 +2,84 @@
 
 use std::time::{Duration, Instant};
 
+use super::health::is_recent;
 use super::{Answer, Health};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rule {
     /// A batch is split after this many pauses. Before that it stays whole, because a target may limit the number of requests.
     pub split_from: u32,
-    /// `None` if the failure proves nothing against a message.
-    pub trial: Option<Trial>,
-}
-
-/// When a message that fails alone becomes a dead letter.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Trial {
-    /// It must fail this often, with this pause, while the target takes others.
-    pub strikes: u32,
-    pub pause: Duration,
-    /// The target must have taken one within this time.
-    pub evidence_within: Duration,
+    /// A message that fails alone is repeated at once this often, before a witness follows.
+    pub repeats: u32,
     /// The most witnesses between two pauses.
     pub witnesses: u32,
     /// From this pause on, a witness may pass a failed message of its own publisher.
     pub passing_from: u32,
+    /// The message becomes a dead letter when it has failed this often with evidence. `pause` lies between those attempts.
+    pub strikes: u32,
+    pub pause: Duration,
+    /// Older evidence does not count.
+    pub evidence_within: Duration,
 }
 
-const CERTAIN: Trial = Trial {
+/// The target says that the content is the cause.
+const REFUSED: Rule = Rule {
+    split_from: 0,
+    repeats: 0,
+    witnesses: 256,
+    passing_from: 0,
     strikes: 1,
     pause: Duration::ZERO,
     evidence_within: Duration::MAX,
-    witnesses: 16,
-    passing_from: 0,
 };
-const LIKELY: Trial = Trial {
-    strikes: 3,
-    pause: Duration::from_millis(100),
-    witnesses: 4,
-    passing_from: 2,
-    ..CERTAIN
+/// Such a failure has just made a dead letter.
+const FAMILIAR: Rule = Rule {
+    repeats: 2,
+    witnesses: 8,
+    strikes: 2,
+    ..REFUSED
 };
-const UNEXPLAINED: Trial = Trial {
+const UNEXPLAINED: Rule = Rule {
+    split_from: 2,
+    repeats: 0,
+    witnesses: 1,
+    passing_from: 6,
     strikes: 8,
     pause: Duration::from_millis(500),
     evidence_within: Duration::from_secs(5),
-    witnesses: 1,
-    passing_from: 6,
 };
-/// A hang may end while the lane waits for its timeout. The witness would then arrive before a good message.
-const HANGING: Trial = Trial {
+const HANGING: Rule = Rule {
+    split_from: 0,
     strikes: 3,
-    passing_from: u32::MAX,
+    ..UNEXPLAINED
+};
+/// The target also fails for good batches.
+const FLAKY: Rule = Rule {
+    split_from: 10,
+    passing_from: 14,
+    strikes: 20,
+    pause: Duration::from_millis(250),
+    ..UNEXPLAINED
+};
+/// It proves nothing against a message. The batch is still split at last, so that an operator can skip one.
+const THROTTLED: Rule = Rule {
+    split_from: 30,
+    witnesses: 0,
+    strikes: u32::MAX,
     ..UNEXPLAINED
 };
 
 impl Rule {
-    pub fn of(answer: Answer, health: &Health, now: Instant) -> Self {
-        let (split_from, trial) = match answer {
-            Answer::Unsendable => (0, Some(CERTAIN)),
-            Answer::Refused if !health.misjudges(now) => (0, Some(CERTAIN)),
-            Answer::Throttled(_) => (12, None),
-            _ if health.is_flaky(now) => (12, None),
-            Answer::TimedOut => (0, Some(HANGING)),
-            _ if health.hides_refusals(now) => (0, Some(LIKELY)),
-            _ => (2, Some(UNEXPLAINED)),
-        };
-        Self { split_from, trial }
+    /// A flake counts for as long as the same message fails, because its lane can have no further one.
+    pub fn of(answer: Answer, health: &Health, alone_since: Option<Instant>, now: Instant) -> Self {
+        match answer {
+            Answer::Unsendable => REFUSED,
+            Answer::Refused if !is_recent(health.misjudged_at, now) => REFUSED,
+            Answer::Throttled(_) => THROTTLED,
+            _ if is_recent(health.flaked_at, alone_since.unwrap_or(now)) => FLAKY,
+            Answer::TimedOut => HANGING,
+            _ if is_recent(health.buried_at, now) => FAMILIAR,
+            _ => UNEXPLAINED,
+        }
     }
 }

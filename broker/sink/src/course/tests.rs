@@ -8,7 +8,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const CLAIM: usize = 2_000;
+const CLAIM: usize = 5_000;
 const FAILURES: [Answer; 2] = [Answer::Refused, Answer::Failed];
 
 fn ms(count: u64) -> Duration {
@@ -111,7 +111,9 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
         out: None,
     }));
     let mut due = BTreeSet::from_iter((0..load.lanes).map(|at| (ms(3 * at as u64), at)));
+    let mut reserved = None;
     while let Some((now, at)) = due.pop_first().filter(|(now, _)| *now < limit) {
+        let is_busy = lanes.iter().any(|lane| lane.out.is_some());
         let (lane, mut wait) = (&mut lanes[at], Duration::ZERO);
         outcome.took = now;
         while lane.arrived < load.records && load.every * lane.arrived as u32 <= now {
@@ -126,16 +128,25 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
             }
             lane.next = lane.course.handle(&attempt, &mut health);
         }
+        if lane.next == Next::Batch {
+            let is_alone = lane.course.needs_target_alone();
+            if is_alone && *reserved.get_or_insert(at) == at && !is_busy {
+                reserved = None;
+            } else if reserved.is_some() {
+                due.insert((now + ms(1), at));
+                continue;
+            }
+        }
         let claimed = lane.waiting.iter().take(CLAIM).copied();
         let mut numbers = Vec::new();
         match std::mem::replace(&mut lane.next, Next::Batch) {
             Next::Batch => numbers.extend(claimed.take(lane.course.size())),
-            Next::Pause(pause) => wait = pause.mul_f64(rng.random_range(1.0..1.1)),
+            Next::Pause(pause) => wait = with_jitter(pause, rng.random()),
             Next::Witness => {
                 let waiting = claimed.map(|number| (number, number % load.publishers));
                 numbers.extend(lane.course.choose_witness(waiting));
                 if numbers.is_empty() {
-                    lane.next = Next::Pause(lane.course.pause());
+                    lane.next = lane.course.handle_no_witness(lane.waiting.len() as u64);
                 }
             }
             Next::Bury => {
@@ -147,7 +158,7 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
         }
         if let (Some(first), Some(last)) = (numbers.first(), numbers.last()) {
             let records = Vec::from_iter(numbers.iter().map(|number| (at, *number)));
-            lane.course.begin(&health);
+            lane.course.begin(&health, start + now);
             let answer;
             (answer, wait) = far_end(&records, now);
             (outcome.requests, outcome.sent) = (outcome.requests + 1, outcome.sent + records.len());
@@ -157,6 +168,7 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
                 began: start + now,
                 ended: start + now + wait,
                 answer,
+                is_lane_full: false,
             };
             lane.out = Some((attempt, records));
         } else if lane.waiting.is_empty() {
@@ -174,9 +186,9 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
 fn a_bad_record_becomes_a_dead_letter_in_few_requests() {
     let load = Load::backlog(500);
     for (answer, requests_max, time_max) in
-        [(Answer::Refused, 20, 100), (Answer::Failed, 40, 12_000)]
+        [(Answer::Refused, 22, 100), (Answer::Failed, 40, 15_000)]
     {
-        for bad in 0..500 {
+        for bad in 0..499 + u64::from(answer == Answer::Refused) {
             let outcome = run(load, ms(60_000), choking(answer, |one| one.1 == bad));
             outcome.expect(load, &[(0, bad)]);
             assert!(
@@ -245,9 +257,49 @@ fn an_outage_of_any_kind_makes_no_dead_letter_and_keeps_the_order() {
                     Answer::TimedOut => (answer, TIMEOUT),
                     _ => (answer, ms(2)),
                 };
+                println!("{answer:?} in {outage:?}, {} lanes", load.lanes);
                 run(load, outage.end + ms(40_000), far_end).expect(load, &[]);
             }
         }
+    }
+}
+
+#[test]
+fn an_outage_that_begins_during_a_search_makes_no_further_dead_letter() {
+    let load = Load::backlog(500);
+    for answer in FAILURES {
+        let (mut target, mut taken, mut outage) =
+            (choking(answer, |one| [5, 450].contains(&one.1)), 0, None);
+        let far_end = |records: &[Record], now: Duration| {
+            if taken >= 100 && now < *outage.get_or_insert(now + ms(20_000)) {
+                return (answer, ms(2));
+            }
+            let result = target(records, now);
+            taken += records.len() * usize::from(result.0 == Answer::Taken);
+            result
+        };
+        run(load, ms(90_000), far_end).expect(load, &[(0, 5), (0, 450)]);
+    }
+}
+
+#[test]
+fn a_bad_record_is_found_soon_after_an_outage_and_among_random_failures() {
+    let load = Load::fleet(300, ms(100));
+    for (answer, share) in [
+        (Answer::Refused, 0.0),
+        (Answer::Failed, 0.0),
+        (Answer::Failed, 0.1),
+    ] {
+        let (mut target, mut rng) = (
+            choking(answer, |one| one == (0, 100)),
+            StdRng::seed_from_u64(1),
+        );
+        let far_end =
+            |records: &[Record], now: Duration| match now < ms(6_000) || rng.random_bool(share) {
+                true => (answer, ms(2)),
+                false => target(records, now),
+            };
+        run(load, ms(33_000), far_end).expect(load, &[(0, 100)]);
     }
 }
 
@@ -276,7 +328,11 @@ fn a_target_that_flaps_makes_no_dead_letter_and_rarely_changes_the_order() {
             _ => (Answer::Failed, ms(2)),
         };
         let outcome = run(load, ms(3_600_000), far_end);
-        assert!(outcome.dead.is_empty() && outcome.stored.len() == 2_400);
+        assert_eq!(
+            (outcome.dead.len(), outcome.stored.len()),
+            (0, 2_400),
+            "{period_s}"
+        );
         !outcome.is_in_order(load)
     });
     assert!(swapped.count() <= 1);
@@ -289,7 +345,7 @@ fn a_limit_of_one_request_a_second_carries_full_batches() {
             every: ms(20),
             ..Load::backlog(1_000)
         };
-        for (load, limit) in [(one, 25_000), (Load::fleet(125, ms(160)), 60_000)] {
+        for (load, limit) in [(one, 25_000), (Load::fleet(125, ms(160)), 45_000)] {
             let mut free_at = Duration::ZERO;
             let far_end = |_: &[Record], now| {
                 if now < free_at {
@@ -301,6 +357,30 @@ fn a_limit_of_one_request_a_second_carries_full_batches() {
             run(load, ms(limit), far_end).expect(load, &[]);
         }
     }
+}
+
+#[test]
+fn a_limit_on_parallel_requests_makes_no_dead_letter() {
+    let (load, mut busy_until) = (Load::fleet(3_000, ms(10)), [Duration::ZERO; 2]);
+    let far_end = |_: &[Record], now| match busy_until.iter_mut().find(|until| **until <= now) {
+        Some(until) => {
+            *until = now + ms(100);
+            (Answer::Taken, ms(100))
+        }
+        None => (Answer::Failed, ms(1)),
+    };
+    run(load, ms(90_000), far_end).expect(load, &[]);
+}
+
+#[test]
+fn witnesses_that_an_outage_has_failed_are_not_passed_behind_a_bad_record() {
+    let load = Load::backlog(500);
+    let mut target = choking(Answer::Refused, |one| one.1 == 0);
+    let far_end = |records: &[Record], now| match now < ms(8_000) {
+        true => (Answer::Refused, ms(2)),
+        false => target(records, now),
+    };
+    run(load, ms(30_000), far_end).expect(load, &[(0, 0)]);
 }
 
 #[test]

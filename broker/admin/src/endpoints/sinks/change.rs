@@ -17,7 +17,7 @@ use flotte_text::visible::cut;
 use futures::future::{BoxFuture, join_all};
 use serde_json::{Map, Value, json};
 
-use super::{describe, plan_of};
+use super::{LOCAL_TOPICS, describe, is_local, plan_of};
 use crate::context::Context;
 use crate::endpoints::changes::{invalid, obstacle, unconfirmed, unknown};
 use crate::problem::problem;
@@ -69,7 +69,7 @@ pub(crate) async fn set(
             .await;
             let status = known.map_or(StatusCode::CREATED, |_| StatusCode::OK);
             // A refused request is not logged, because its address may have a password.
-            let summary = Extension(Summary(json!(asked).to_string()));
+            let summary = Extension(Summary(summary_of(&asked)));
             return Ok((status, summary, Json(describe(shared, &sink).await)).into_response());
         }
     }
@@ -132,6 +132,11 @@ async fn merge(
         paused,
         ..
     } = plan.settings.clone();
+    // A sink that 0.5.0 stored may keep such a filter.
+    let is_new = |filter: &&String| known.is_none_or(|known| !known.record.topics.contains(filter));
+    if let Some(filter) = topics.iter().filter(is_new).find(|filter| is_local(filter)) {
+        return Err(format!("`topics`: {filter:?}: {LOCAL_TOPICS}"));
+    }
     let (id, version) = known.map_or((rand::random(), 0), |known| {
         (known.record.id, known.record.version)
     });
@@ -149,6 +154,19 @@ async fn merge(
         plan.check_files().await?;
     }
     Ok((sink, plan))
+}
+
+/// The request without the queries of its URLs, which may hold a password.
+fn summary_of(asked: &Map<String, Value>) -> String {
+    let mut shown = json!(asked);
+    for kind in TARGETS {
+        if let Some(url) = shown.pointer_mut(&format!("/{kind}/url"))
+            && let Some((start, _)) = url.as_str().and_then(|url| url.split_once('?'))
+        {
+            *url = format!("{start}?...").into();
+        }
+    }
+    shown.to_string()
 }
 
 async fn commit(shared: &Shared, name: &str, change: Change) -> Result<Outcome, Response> {

@@ -26,6 +26,7 @@ use crate::queries;
 use state::describe;
 
 const TEST_WITHIN: Duration = Duration::from_secs(8);
+const LOCAL_TOPICS: &str = "the statistics below `$SYS` reach only the clients of their node, and no sink: use the metrics instead";
 
 pub(crate) async fn list(
     State(context): State<Context>,
@@ -98,6 +99,13 @@ impl queries::Query for CheckFiles {
             .check_files()
             .await
     }
+}
+
+/// Tells whether a topic, or all that a filter matches, holds the statistics of a node.
+fn is_local(text: &str) -> bool {
+    ["$SYS/broker/", "$SYS/cluster/"]
+        .iter()
+        .any(|start| text.starts_with(start))
 }
 
 fn find(shared: &Shared, name: &str) -> Result<Arc<Sink>, Response> {

@@ -6,7 +6,7 @@ use flotte_cluster::sinks::{LaneId, PREFIX};
 use flotte_core::state::Shared;
 use flotte_mqtt::topic::TopicName;
 
-use super::describe;
+use super::{LOCAL_TOPICS, describe, is_local};
 
 /// Returns `None` unless `client` names a sink or one of its lanes.
 pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) -> Option<Why> {
@@ -28,6 +28,14 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
             "No filter in `topics` of the sink matches.".into(),
         ),
     };
+    let is_routed = !is_local(topic.as_str());
+    let node = match is_routed {
+        true => (Verdict::Ok, "Every node routes to every sink.".into()),
+        false => (
+            Verdict::Stop,
+            format!("No node routes this topic: {LOCAL_TOPICS}."),
+        ),
+    };
     let SinkQueue {
         messages,
         overflowed,
@@ -43,10 +51,7 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
             ),
         ),
         (Stage::Subscription, subscription),
-        (
-            Stage::Node,
-            (Verdict::Ok, "Every node routes to every sink.".into()),
-        ),
+        (Stage::Node, node),
         (
             Stage::Queue,
             (
@@ -69,7 +74,7 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
     Some(Why {
         client_id: client.into(),
         topic: topic.as_str().into(),
-        gets: filter.is_some(),
+        gets: filter.is_some() && is_routed,
         reasons: steps.iter().map(|step| step.text.clone()).collect(),
         steps: steps.into(),
     })

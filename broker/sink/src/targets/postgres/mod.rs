@@ -1,15 +1,15 @@
 //! Writes each batch to PostgreSQL with one statement. The records are a parameter, so no text of a client becomes SQL. Statements
 //! have no names and take one round trip, so they pass PgBouncer.
 
-mod commit;
+mod fence;
 
 use std::error::Error;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use commit::Unreplicated;
+use fence::Unreplicated;
 use flotte_api::sinks::PostgresTarget;
 use flotte_http::root_cause;
 use flotte_transport::ClientTls;
@@ -20,6 +20,7 @@ use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{AsyncMessage, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
 use super::{Connecting, Connection, Failure, Target};
 use crate::batch::{Item, array_of};
@@ -46,6 +47,7 @@ pub(super) struct Database {
     /// Quoted.
     table: Option<String>,
     statement: String,
+    warned: Once,
 }
 
 struct Session {
@@ -54,8 +56,8 @@ struct Session {
     tls: MakeRustlsConnect,
     /// Reads and writes the socket.
     task: Option<AbortOnDropHandle<()>>,
-    /// See [`commit::is_supported`].
-    commits_durably: bool,
+    /// See [`fence::obstacle`].
+    has_fence: bool,
     unreplicated: Arc<Unreplicated>,
     /// A statement has no answer yet.
     is_busy: bool,
@@ -106,6 +108,7 @@ impl Database {
             config,
             table,
             statement,
+            warned: Once::new(),
         })
     }
 
@@ -134,7 +137,7 @@ impl Database {
                         client,
                         tls,
                         task: Some(AbortOnDropHandle::new(task)),
-                        commits_durably: false,
+                        has_fence: false,
                         unreplicated,
                         is_busy: true,
                     };
@@ -174,7 +177,14 @@ impl Target for Database {
 impl Session {
     async fn prepare(&mut self) -> Result<(), tokio_postgres::Error> {
         self.check_statement().await?;
-        self.commits_durably = commit::is_supported(&self.client).await?;
+        let obstacle = fence::obstacle(&self.client).await?;
+        self.has_fence = obstacle.is_none();
+        if let Some(error) = obstacle {
+            self.database.warned.call_once(|| {
+                let (url, why) = (self.database.settings.url.split('?').next(), explained(&error));
+                warn!(url, why, "a sink cannot call `pg_logical_emit_message`, so a failover of its database may lose a repeated batch");
+            });
+        }
         Ok(())
     }
 
@@ -223,25 +233,19 @@ impl Connection for Session {
             }
             Failure::if_larger(items, BATCH_BYTES_MAX)?;
             self.is_busy = true;
-            let records = array_of(items);
-            let result = match self.commits_durably {
-                true => commit::durably(&self.client, self.execute(&records)).await,
-                false => self.execute(&records).await,
-            };
+            let mut result = (self.execute(&array_of(items)).await)
+                .map_err(|error| Failure::new(answer_of(&error), explained(&error)));
+            if result.is_ok() && self.has_fence {
+                result = (fence::run(&self.client).await)
+                    .map_err(|error| Failure::away(explained(&error)));
+            }
             self.is_busy = false;
             if self.unreplicated.has_happened() {
                 return Err(Failure::away(
                     "the server has stopped waiting for its synchronous standby",
                 ));
             }
-            result.map_err(|error| {
-                let answer = if is_refusal(&error) {
-                    Answer::Refused
-                } else {
-                    Answer::Failed
-                };
-                Failure::new(answer, explained(&error))
-            })
+            result
         })
     }
 
@@ -290,6 +294,26 @@ impl ToSql for Json<'_> {
 /// Tells whether the class of an error points at the records: an upsert that meets a row twice, bad data, a constraint, or a limit.
 fn is_refusal(error: &tokio_postgres::Error) -> bool {
     matches!(class_of(error), Some("21" | "22" | "23" | "54"))
+}
+
+/// Tells whether an error is about the state of the server: its connections, its role, conflicts, resources, locks or its disk.
+fn is_of_server(error: &tokio_postgres::Error) -> bool {
+    matches!(
+        class_of(error),
+        Some("08" | "25" | "40" | "53" | "55" | "57" | "58")
+    )
+}
+
+fn answer_of(error: &tokio_postgres::Error) -> Answer {
+    if is_refusal(error) {
+        Answer::Refused
+    } else if error.code() == Some(&SqlState::QUERY_CANCELED) {
+        Answer::TimedOut
+    } else if is_of_server(error) {
+        Answer::Throttled(Duration::ZERO)
+    } else {
+        Answer::Failed
+    }
 }
 
 fn class_of(error: &tokio_postgres::Error) -> Option<&str> {
