@@ -61,7 +61,8 @@ def test_the_statement_of_the_guide_and_its_dead_letters(nodes, database):
         sink.ctl("resend")
         until(lambda: database.sql("SELECT id FROM readings WHERE celsius = 200"), hot["id"])
         until(lambda: [letter["id"] for letter in sink.ctl("dead")["items"]], [garbage["id"]])
-        sink.burst("fast", [("readings/fast", payload) for payload in [b"{}", b'{"t": "nan"}', *(b'{"t": %d}' % number for number in range(200))]])
+        payloads = [b"{}", b'{"t": "nan"}', *(b'{"t": %d}' % number for number in range(200))]
+        sink.burst("fast", [("readings/fast", payload) for payload in payloads])
         sink.drains(dead=3, delivered=203)
     equal(database.sql("SELECT count(DISTINCT at) FROM readings WHERE device = 'fast'"), "200")
 
@@ -84,8 +85,8 @@ def test_a_procedure_that_commits_and_a_locked_row_make_no_dead_letter(nodes, da
     database.sql("CREATE TABLE latest (device text PRIMARY KEY, value text); INSERT INTO latest VALUES ('pump-0', '');"
                  "CREATE PROCEDURE keep(records jsonb) LANGUAGE plpgsql AS $$ DECLARE one jsonb; BEGIN "
                  "FOR one IN SELECT jsonb_array_elements(records) LOOP SET LOCAL lock_timeout = 20; "
-                 "INSERT INTO latest VALUES (one ->> 'clientid', one ->> 'payload') ON CONFLICT (device) DO UPDATE SET value = excluded.value; "
-                 "COMMIT; END LOOP; END $$")
+                 "INSERT INTO latest VALUES (one ->> 'clientid', one ->> 'payload') "
+                 "ON CONFLICT (device) DO UPDATE SET value = excluded.value; COMMIT; END LOOP; END $$")
     with nodes.sink("latest", postgres=target(database, statement="CALL keep($1)")) as sink:
         with locked(database, "latest", "UPDATE {} SET value = ''"):
             sink.publish([1], DEVICES)

@@ -257,7 +257,6 @@ fn an_outage_of_any_kind_makes_no_dead_letter_and_keeps_the_order() {
                     Answer::TimedOut => (answer, TIMEOUT),
                     _ => (answer, ms(2)),
                 };
-                println!("{answer:?} in {outage:?}, {} lanes", load.lanes);
                 run(load, outage.end + ms(40_000), far_end).expect(load, &[]);
             }
         }
