@@ -196,7 +196,8 @@ pub async fn every_announced_alias_is_accepted(t: Target) {
 pub async fn aliases_end_with_the_connection(t: Target) {
     let (topic, id) = (fresh("alias"), fresh("c"));
     let mut publisher = t.connect(t.durable(&id)).await;
-    if alias_maximum(&publisher) == 0 {
+    // Flotte offers a durable session no aliases by default, but accepts them.
+    if alias_maximum(&t.client().await) == 0 {
         return t.lacks("topic aliases");
     }
     publisher
