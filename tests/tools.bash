@@ -81,10 +81,12 @@ package_of() {
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
         influxd) echo influxdb ;;
-        ip | tc) echo iproute2 ;;
+        ip | ss | tc) echo iproute2 ;;
+        java) echo default-jre-headless ;;
         mbedtls/*) echo libmbedtls-dev ;;
         mkfs.ext4) echo e2fsprogs ;;
         mosquitto_*) echo mosquitto-clients ;;
+        mvn) echo maven ;;
         nft) echo nftables ;;
         nginx) echo nginx-light ;;
         node) echo nodejs ;;

@@ -111,14 +111,3 @@ def pgbouncer(database):
         server.hand_over()
         server.spawn([*UNPRIVILEGED, server.program, "pool.ini"])
         yield server
-
-
-@contextlib.contextmanager
-def kafka():
-    """The addresses of librdkafka's three mock brokers. They create a topic with four partitions when a client names it."""
-    command = [find("kcat"), "-P", "-b", "", "-t", "x", "-X", "test.mock.num.brokers=3"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as mock:
-        try:
-            yield next(found[1].split(",") for line in mock.stderr if (found := re.search(r"replaced with (\S+)", line)))
-        finally:
-            mock.kill()

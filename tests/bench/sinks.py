@@ -22,6 +22,7 @@ import durable
 import far_ends
 from brokers import CannotMeasure, three
 from client import PUBACK, PUBLISH_QOS1, Client, packet, text
+from kafka import kafka
 from load import Figure
 
 PUBLISHERS, WINDOW, PAYLOAD = 50, 16, b"x" * 256
@@ -101,7 +102,9 @@ def to_kafka():
                 producer.produce("fleet", payload, device, headers=[("id", key), ("topic", topic)])
             producer.flush()
 
-    with far_ends.kafka() as brokers:
+    with kafka(1) as cluster:
+        brokers = cluster.plain
+        cluster.create("fleet")
         yield {"kafka": {"brokers": brokers, "topic": "fleet", "value": "payload"}}, write
 
 
@@ -192,4 +195,4 @@ def measure(bench, title, far_end):
 
 MEASUREMENTS = {"sink-http": partial(measure, title="HTTP", far_end=to_http),
                 "sink-postgres": partial(measure, title="PostgreSQL", far_end=to_postgres),
-                "sink-kafka": partial(measure, title="Kafka's mock", far_end=to_kafka)}
+                "sink-kafka": partial(measure, title="Kafka", far_end=to_kafka)}

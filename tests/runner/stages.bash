@@ -127,7 +127,7 @@ stage_tutorial() {
     tests/tutorial/run
 }
 
-# Sinks against PostgreSQL, PgBouncer, InfluxDB, nginx and a mock of Kafka.
+# Sinks against PostgreSQL, PgBouncer, InfluxDB, nginx and Apache Kafka.
 stage_sinks() {
     build_node
     tests/sinks/run

@@ -1,5 +1,6 @@
 """Runs the tests of sinks on one cluster, and then the page fleet-to-postgres.md. Usage: main.py FLOTTE WORD"""
 
+import os
 import sys
 import tempfile
 import time
@@ -11,8 +12,11 @@ import to_http
 import to_kafka
 import to_postgres
 import tutorial
+from kafka import kafka
 from live_cluster import Processes
 from nodes import GUIDE, Nodes
+
+IS_LONG = os.environ.get("FLOTTE_LONG") == "1"
 
 
 def test_the_page_fleet_to_postgres(flotte, database):
@@ -25,12 +29,16 @@ def test_the_page_fleet_to_postgres(flotte, database):
         assert all(reader.follow(page))
 
 
+def chosen(tests, word):
+    return [test for name, test in tests.items() if name.startswith("test_") and word in name and (IS_LONG or "_long_" not in name)]
+
+
 def main():
     flotte, word = sys.argv[1:]
     results = []
 
     def run(tests, *arguments):
-        for test in (test for name, test in tests.items() if name.startswith("test_") and word in name):
+        for test in chosen(tests, word):
             began = time.monotonic()
             try:
                 test(*arguments)
@@ -44,11 +52,13 @@ def main():
     with tempfile.TemporaryDirectory(prefix="flotte-sinks.") as directory:
         processes = Processes(directory)
         processes.run(flotte, "config", "dev-certs", "secrets")
-        with far_ends.postgres(processes.directory / "secrets") as database, far_ends.kafka() as brokers:
+        with far_ends.postgres(processes.directory / "secrets") as database:
             with processes:
                 nodes = Nodes(processes, flotte)
                 run(vars(to_http), nodes)
-                run(vars(to_kafka), nodes, brokers)
+                if chosen(vars(to_kafka), word):
+                    with kafka(3 if IS_LONG else 1, nodes.secrets) as brokers:
+                        run(vars(to_kafka), nodes, brokers)
                 # The last of these kills a node.
                 run(vars(to_postgres), nodes, database)
             run(globals(), flotte, database)

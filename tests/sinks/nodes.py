@@ -97,12 +97,15 @@ class Sink:
         self.becomes(lambda sink: (sink["state"], sink["queue"]["messages"], sink["dead"]) == ("up", 0, dead)
                      and (sink["delivered"] if delivered is None else sink["delivered"] == delivered))
 
+    def test(self):
+        """The answer of a test as text, also if it fails."""
+        try:
+            return str(self.ctl("test"))
+        except Failed as error:
+            return str(error).partition("): ")[2]
+
     def names(self, cause):
         """The test and the state both name the cause, and a message waits."""
-        try:
-            answer = self.ctl("test")
-        except Failed as error:
-            answer = str(error).partition("): ")[2]
-        assert cause in str(answer).lower(), f"the test does not name {cause}: {answer}"
+        assert cause in (answer := self.test()).lower(), f"the test does not name {cause}: {answer}"
         self.publish(["waits"])
         self.becomes(lambda sink: sink["state"] == "down" and cause in sink["error"].lower() and sink["queue"]["messages"])

@@ -83,6 +83,7 @@ def test_a_url_without_a_database_makes_no_dead_letter(nodes):
         query("CREATE DATABASE fleet")
         target = {"url": f"http://{address}/write", "template": "air t={{ payload }} {{ timestamp_us }}000"}
         with nodes.sink("nowhere", http=target) as sink:
+            assert "database is required" in (answer := sink.test()) and "unchecked" not in answer, answer
             sink.burst("pump", [("nowhere/pump", b"%d" % number) for number in range(500)])
             sink.becomes(lambda state: "database is required" in str(state["error"]))
             sink.set(http=target | {"url": f"http://{address}/write?db=fleet"})
@@ -111,3 +112,32 @@ def test_a_limit_of_one_request_a_second_is_a_pause(nodes):
             until(lambda: [number for batch in batches for number in batch], list(range(200)))
             sink.drains(delivered=200)
         hook.shutdown()
+
+
+def test_the_webhook_example_of_the_guide_gets_one_record_in_each_request(nodes):
+    settings, found = next(json.loads(text) for text in examples("json") if '"object"' in text), []
+
+    class Hook(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            body, is_known = json.loads(self.rfile.read(int(self.headers["Content-Length"]))), "unknown" not in self.path
+            if is_known:
+                found.append((self.path, self.headers["Content-Type"], body))
+            self.send_response_only(204 if is_known else 404)
+            self.end_headers()
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Hook) as hook, nodes.sink("hook", paused=True, http=settings["http"]) as sink:
+        threading.Thread(target=hook.serve_forever, daemon=True).start()
+        target = settings["http"] | {"url": settings["http"]["url"].replace("https://api.example.com", f"http://127.0.0.1:{hook.server_port}")}
+        sink.set(topics=settings["topics"], http=target | {"content_type": "application/vnd.fleet+json"})
+        assert "path" in sink.ctl("test")["unchecked"]
+        devices = ["a", "b?c=d& e", "..", "unknown", *["a"] * 200]
+        sink.burst("gateway", [(f"fleet/{device}/data", b'{"t": %d}\0' % number) for number, device in enumerate(devices)])
+        sink.ctl("resume")
+        sink.drains(dead=2, delivered=202)
+        hook.shutdown()
+    paths = {"a": "a", "b?c=d& e": "b%3Fc%3Dd%26%20e"}
+    equal([(path, kind, body["celsius"]) for path, kind, body in found],
+          [(f"/devices/{paths[device]}/readings", "application/vnd.fleet+json", at) for at, device in enumerate(devices) if device in paths])

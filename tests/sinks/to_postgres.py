@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import json
+import socket
 import subprocess
 
 import far_ends
@@ -146,6 +147,67 @@ def test_postgres_with_tls(nodes, database):
         sink.names("certificate")
         sink.set(postgres=target(database, statement=statement, tls={"ca": "ca.pem"}))
         until(lambda: database.sql("SELECT bool_and(ssl) FROM links"), "t")
+
+
+def test_verify_ca_checks_the_authority_but_not_the_name(nodes, database):
+    url = database.url.replace("127.0.0.1", "db.invalid") + "?hostaddr=127.0.0.1&sslmode="
+    with nodes.sink("cloud", postgres=target(database, "cloud", url=url + "require", tls={"ca": "ca.pem"})) as sink:
+        sink.names("certificate")
+        sink.set(postgres=target(database, "cloud", url=url + "verify-ca&sslrootcert=other-ca.pem"))
+        sink.names("certificate")
+        sink.set(postgres=target(database, "cloud", url=url + "verify-ca&sslrootcert=ca.pem"))
+        sink.drains(delivered=2)
+
+
+def test_a_silent_host_and_a_read_only_one_are_passed_over(nodes, database):
+    with socket.create_server(("127.0.0.1", 0), backlog=64) as silent, far_ends.postgres() as reader:
+        reader.as_admin("ALTER DATABASE fleet SET default_transaction_read_only = on")
+        hosts = ",".join(f"127.0.0.1:{port}" for port in (silent.getsockname()[1], reader.port, database.port))
+        url = f"postgresql://flotte@{hosts}/fleet?target_session_attrs=primary&connect_timeout=1"
+        with nodes.sink("hosts", postgres=target(database, "hosts", url=url)) as sink:
+            sink.publish(range(3), DEVICES)
+            sink.drains()
+    holds_in_order(database, "hosts", 3)
+
+
+def test_more_lanes_than_connections(nodes, _):
+    names = ["first", "second", "third"]
+    with far_ends.postgres() as small, contextlib.ExitStack() as stack:
+        small.as_admin("ALTER USER flotte CONNECTION LIMIT 12")
+        sinks = [stack.enter_context(nodes.sink(name, postgres=target(small, name), paused=True)) for name in names]
+        devices = [f"meter-{number}" for number in range(40)]
+        for sink in sinks:
+            sink.publish(range(4), devices)
+        for sink in sinks:
+            sink.ctl("resume")
+        for sink in sinks:
+            sink.drains(delivered=4 * len(devices))
+        assert "too many connections" in small.log.read_text()
+
+
+def test_a_table_that_is_partitioned_by_time(nodes, database):
+    database.sql("CREATE TABLE days (id text, seq bigserial, topic text, clientid text, username text, qos smallint, retain boolean, "
+                 "timestamp timestamptz, payload text, payload_base64 text, properties jsonb, PRIMARY KEY (timestamp, id)) "
+                 "PARTITION BY RANGE (timestamp)")
+    with nodes.sink("days", postgres=target(database, "days")) as sink:
+        sink.publish(range(3), DEVICES)
+        sink.becomes(lambda state: "no partition" in str(state["error"]))
+        database.sql("CREATE TABLE days_now PARTITION OF days FOR VALUES FROM ('yesterday') TO ('infinity')")
+        until(lambda: database.sql("SELECT count(*) FROM days"), str(3 * len(DEVICES)))
+        sink.drains()
+
+
+def test_a_timeout_through_pgbouncer_cancels_the_statement(nodes, database):
+    with far_ends.pgbouncer(database) as pool, nodes.sink("cancelled", postgres=target(pool, "cancelled"), lanes=1) as sink:
+        sink.ctl("test")
+        sink.set(timeout_ms=1000)
+        with locked(database, "cancelled"):
+            before = database.log.read_text(errors="replace").count("due to user request")
+            sink.publish(range(2), DEVICES)
+            until(lambda: database.log.read_text(errors="replace").count("due to user request") >= before + 3, True)
+        sink.drains()
+        equal(pool.process.poll(), None)
+    holds_in_order(database, "cancelled", 2)
 
 
 def test_pgbouncer_in_transaction_mode(nodes, database):

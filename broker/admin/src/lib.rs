@@ -46,6 +46,7 @@ use context::samples;
 pub use context::vitals::Vitals;
 pub use context::{Context, Controls};
 use endpoints::monitoring::healthz;
+pub use endpoints::sinks::stand_in::find_stand_ins;
 use server::audit::Audit;
 use server::gate::{Gate, Policy};
 use server::https::{self, Site};

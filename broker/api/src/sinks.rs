@@ -72,13 +72,17 @@ pub enum SinkOverflow {
     Refuse,
 }
 
-/// A service that gets each batch in one POST.
+/// A service that gets records by POST.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpTarget {
+    /// Its path and query may be a template.
     pub url: String,
     /// The default is `json`, or `lines` with a template.
     pub format: Option<HttpFormat>,
+    /// The default follows from the format.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
     /// A file in `sinks.secrets_dir` with `Name: value` lines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub headers_file: Option<String>,
@@ -97,6 +101,8 @@ pub enum HttpFormat {
     Json,
     /// A record on each line.
     Lines,
+    /// One record in each request.
+    Object,
 }
 
 /// A PostgreSQL database. Set either `table` or `statement`.
@@ -118,13 +124,20 @@ pub struct PostgresTarget {
     pub tls: Option<SinkTls>,
 }
 
-/// A Kafka topic. The key of a message is the client id.
+/// A Kafka cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KafkaTarget {
     /// Each is `HOST:PORT`.
     pub brokers: Vec<String>,
+    /// A name, or a template.
     pub topic: String,
+    /// A template. The default is the client id. An empty output gives no key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The default is `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compression: Option<KafkaCompression>,
     /// The default is `record`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<KafkaValue>,
@@ -142,6 +155,17 @@ pub enum KafkaValue {
     Record,
     /// The bytes that the client has published.
     Payload,
+}
+
+/// How record batches are compressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum KafkaCompression {
+    None,
+    Gzip,
+    Snappy,
+    Lz4,
+    Zstd,
 }
 
 /// The login at Kafka.
@@ -213,6 +237,9 @@ pub struct SinkQueue {
 pub struct SinkTest {
     pub ok: bool,
     pub error: Option<String>,
+    /// What a test that has passed could not check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<String>,
 }
 
 /// A message as a sink sends it.

@@ -7,9 +7,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::process::{Command, Stdio};
 
-/// The explanation if [`may_libraries_resolve`] fails.
-pub const LIBRARIES_CANNOT_RESOLVE: &str = "this static binary can resolve them only with `hosts: files dns` in /etc/nsswitch.conf: \
-    set that, use the image, or build Flotte from source";
 /// The sources that are part of the C library.
 const BUILT_IN: [&str; 2] = ["files", "dns"];
 
@@ -37,13 +34,10 @@ pub fn lookup_blocking(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 fn needs_getent(host: &str) -> bool {
     // The C library parses an IP address itself, also one with a zone.
     let is_address = host.parse::<IpAddr>().is_ok() || host.contains('%');
-    !is_address && !may_libraries_resolve()
-}
-
-/// Tells whether it is safe to give a host name to a library that has no way to use [`lookup`].
-pub fn may_libraries_resolve() -> bool {
     let read = || std::fs::read("/etc/nsswitch.conf");
-    !(is_static() && read().is_ok_and(|text| has_modules(&String::from_utf8_lossy(&text))))
+    !is_address
+        && is_static()
+        && read().is_ok_and(|text| has_modules(&String::from_utf8_lossy(&text)))
 }
 
 /// A program that is linked dynamically has mapped the C library. If that cannot be seen, `getent` is the safe choice.

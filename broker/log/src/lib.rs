@@ -145,13 +145,13 @@ pub fn check(level: &Level) -> Result<(), Error> {
 /// Turns `level` into filter directives. A plain level applies to Flotte's crates, and libraries only warn. Explicit directives
 /// get no such additions. openraft is silent except for debugging: it warns many times a second about a dead peer, and logs
 /// requests during shutdown as errors. Flotte reports the relevant events itself. rustls and dimpl are silent too, because any
-/// stranger can make them warn. rskafka would repeat the error of a sink at each attempt.
+/// stranger can make them warn.
 fn directives(level: &Level) -> String {
     match level.as_str() {
         plain @ "off" => plain.to_owned(),
-        plain @ "error" => format!("{plain},openraft=off,rustls=off,dimpl=off,rskafka=off"),
+        plain @ "error" => format!("{plain},openraft=off,rustls=off,dimpl=off"),
         plain @ ("warn" | "info") => {
-            format!("warn,openraft=off,rustls=off,dimpl=off,rskafka=off,flotte={plain}")
+            format!("warn,openraft=off,rustls=off,dimpl=off,flotte={plain}")
         }
         plain @ ("debug" | "trace") => format!("warn,flotte={plain}"),
         directives => Vec::from_iter(directives.split(',').flat_map(in_all_crates)).join(","),

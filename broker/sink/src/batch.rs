@@ -6,13 +6,31 @@ use bytes::Bytes;
 use flotte_cluster::handle::QueuedCopy;
 use flotte_cluster::wire::Fate;
 
-use crate::plan::Plan;
+use crate::plan::{Encoded, Plan};
 use crate::record::Stamped;
 
 /// A message with its bytes for the target.
+#[derive(Default)]
 pub(crate) struct Item {
+    /// Its number in the lane.
+    pub number: u64,
     pub stamped: Stamped,
     pub encoded: Bytes,
+    /// The path and query of its URL, or its Kafka topic. Empty without a template for that.
+    pub place: String,
+    /// What the template of its Kafka key has written.
+    pub key: Option<String>,
+    pub progress: Progress,
+}
+
+/// What an attempt has done with an item.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Progress {
+    #[default]
+    Waiting,
+    /// Its request is in flight, or has failed.
+    Sent,
+    Stored,
 }
 
 /// Copies of a lane, in their order.
@@ -43,19 +61,24 @@ impl Batch {
                 batch.fates.push((copy.sequence, Fate::Invalid));
                 continue;
             }
-            let mut stamped = Stamped::new(stored.publication()?)?;
-            match plan.encode(&stamped) {
-                Ok(encoded) => {
-                    bytes += encoded.len() + 1;
+            let mut item = Item {
+                number: copy.sequence,
+                stamped: Stamped::new(stored.publication()?)?,
+                ..Item::default()
+            };
+            match plan.encode(&mut item) {
+                Ok(Encoded::LeftOut) => batch.fates.push((copy.sequence, Fate::Delivered)),
+                Ok(Encoded::Ready) => {
+                    bytes += item.encoded.len() + 1;
                     if bytes > plan.settings.batch_max_bytes as usize && !batch.items.is_empty() {
                         break;
                     }
-                    batch.items.push(Item { stamped, encoded });
+                    batch.items.push(item);
                     batch.fates.push((copy.sequence, Fate::Delivered));
                 }
                 Err(reason) => {
-                    stamped.stamp.reason = reason;
-                    batch.dead.push(stamped);
+                    item.stamped.stamp.reason = reason;
+                    batch.dead.push(item.stamped);
                     batch.fates.push((copy.sequence, Fate::Handed));
                 }
             }
@@ -63,10 +86,19 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Tells whether there is nothing to send. A template leaves a record out by an empty output.
-    pub fn is_empty(&self, plan: &Plan) -> bool {
-        let is_left_out = |item: &Item| item.encoded.is_empty() && plan.settings.http.is_some();
-        self.items.iter().all(is_left_out)
+    /// The numbers of the items with this progress.
+    pub fn numbers(&self, progress: Progress) -> Vec<u64> {
+        let items = self.items.iter().filter(|item| item.progress == progress);
+        items.map(|item| item.number).collect()
+    }
+
+    /// Forgets the items that the target has not stored. They stay in the lane.
+    pub fn keep_stored(&mut self) {
+        let mut items = std::mem::take(&mut self.items).into_iter().peekable();
+        self.fates.retain(|(number, _)| {
+            let item = items.next_if(|item| item.number == *number);
+            item.is_none_or(|item| item.progress == Progress::Stored)
+        });
     }
 
     /// Makes a dead letter of the only copy.
@@ -80,8 +112,12 @@ impl Batch {
     }
 }
 
-/// Joins items into a JSON array. An empty item is left out.
-pub(crate) fn array_of(items: &[Item]) -> Vec<u8> {
+pub(crate) fn set_progress(items: &mut [Item], progress: Progress) {
+    items.iter_mut().for_each(|item| item.progress = progress);
+}
+
+/// Joins items into a JSON array.
+pub(crate) fn array_of<'a>(items: impl Iterator<Item = &'a Item> + Clone) -> Vec<u8> {
     let mut array = joined(b"[", items, b',');
     array.pop_if(|last| *last == b',');
     array.push(b']');
@@ -89,20 +125,15 @@ pub(crate) fn array_of(items: &[Item]) -> Vec<u8> {
 }
 
 /// Like [`array_of`], with an item on each line.
-pub(crate) fn lines_of(items: &[Item]) -> Vec<u8> {
+pub(crate) fn lines_of<'a>(items: impl Iterator<Item = &'a Item> + Clone) -> Vec<u8> {
     joined(b"", items, b'\n')
 }
 
-fn joined(start: &[u8], items: &[Item], end: u8) -> Vec<u8> {
-    let mut all = Vec::with_capacity(
-        items
-            .iter()
-            .map(|item| item.encoded.len() + 1)
-            .sum::<usize>()
-            + 2,
-    );
+fn joined<'a>(start: &[u8], items: impl Iterator<Item = &'a Item> + Clone, end: u8) -> Vec<u8> {
+    let bytes: usize = items.clone().map(|item| item.encoded.len() + 1).sum();
+    let mut all = Vec::with_capacity(bytes + 2);
     all.extend_from_slice(start);
-    for item in items.iter().filter(|item| !item.encoded.is_empty()) {
+    for item in items {
         all.extend_from_slice(&item.encoded);
         all.push(end);
     }

@@ -4,6 +4,7 @@
 //! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,12 +16,14 @@ use tokio::sync::{Notify, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::batch::{Batch, Item};
+use crate::batch::{Batch, Item, Progress};
 use crate::course::{Answer, Attempt, Course, Next, with_jitter};
 use crate::outages::{Outages, Suspect};
 use crate::plan::Plan;
+use crate::pool::Loan;
 use crate::record::Stamped;
-use crate::targets::{Connection, Failure, shortened, within};
+use crate::stand_ins::{LEASE, StandIns};
+use crate::targets::{Failure, shortened};
 
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;
@@ -33,8 +36,11 @@ const TURN_WITHIN: Duration = Duration::from_secs(2);
 const SETTLE_WITHIN: Duration = Duration::from_millis(50);
 /// After a stop, a batch in flight has this long to finish. It would otherwise be sent twice.
 const GRACE: Duration = Duration::from_secs(2);
-/// A connection of this age is replaced, to find new secrets, addresses and partitions.
-const RECONNECT_AFTER: Duration = Duration::from_secs(300);
+/// An attempt with several requests begins none after this time, so that its outcomes are settled, and other lanes get their turn.
+const REQUESTS_WITHIN: Duration = Duration::from_secs(1);
+/// A longer pause for a quota shows in the state of the sink.
+const QUIET_PAUSE_MAX: Duration = Duration::from_secs(5);
+const FILES_EVERY: Duration = Duration::from_secs(1);
 /// How often a lane looks whether the dead letters have room. It waits this long again for each MiB of its letter.
 const ROOM_EVERY: Duration = Duration::from_secs(1);
 
@@ -42,6 +48,7 @@ const ROOM_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Assignment {
     pub cluster: Cluster,
     pub outages: Arc<Outages>,
+    pub stand_ins: Arc<StandIns>,
     pub sink: Arc<Sink>,
     pub plan: Arc<Result<Plan, String>>,
     pub lane: SinkLane,
@@ -52,11 +59,11 @@ struct Pump<'a> {
     assignment: &'a Assignment,
     plan: &'a Plan,
     course: Course,
-    /// Kept only after an answer of the target, with the time of its start.
-    connection: Option<(Box<dyn Connection>, Instant)>,
+    /// Unset at the start, and after a connect has failed.
+    has_files: bool,
     /// The number of the first message without an outcome.
     next: u64,
-    /// The outcomes of witnesses. They wait, because a lane is settled from its front.
+    /// The outcomes behind a message without one. They wait, because a lane is settled from its front.
     ahead: BTreeMap<u64, Fate>,
     /// Why the first message has last failed.
     why: String,
@@ -87,7 +94,7 @@ impl Assignment {
     pub fn is_valid(&self) -> bool {
         let now = self.cluster.sink(&self.sink.record.name);
         !self.stop.is_cancelled()
-            && self.lane.is_led()
+            && self.stand_ins.must_send(&self.lane)
             && now.is_some_and(|now| Arc::ptr_eq(&now, &self.sink))
     }
 
@@ -110,7 +117,7 @@ impl Assignment {
             assignment: self,
             plan,
             course,
-            connection: None,
+            has_files: false,
             next: 0,
             ahead: BTreeMap::new(),
             why: String::new(),
@@ -191,9 +198,14 @@ impl<'a> Pump<'a> {
                     ..AdvanceLane::default()
                 })
                 .await?;
+            } else if is_active && !self.has_files {
+                self.check_files().await;
             } else if must_connect {
-                match self.send(&[]).await {
-                    Ok(()) => must_connect = false,
+                match self.borrow().await {
+                    Ok(loan) => {
+                        loan.give_back();
+                        must_connect = false;
+                    }
                     Err(failure) => self.back_off(failure.why).await,
                 }
             } else if is_active && self.next < view.claimed_end {
@@ -212,6 +224,32 @@ impl<'a> Pump<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Another node sends the lane while this one lacks a file.
+    async fn check_files(&mut self) {
+        let Assignment {
+            sink,
+            lane,
+            outages,
+            stop,
+            ..
+        } = self.assignment;
+        let pause = match self.plan.check_files().await {
+            Ok(()) => {
+                self.has_files = true;
+                let lacked = outages.lacking_files(sink).contains(&lane.id);
+                if !lacked || !outages.end(&lane.id) {
+                    return;
+                }
+                LEASE
+            }
+            Err(why) => {
+                outages.lack_files(sink, &lane.id, why);
+                FILES_EVERY
+            }
+        };
+        let _ = timeout(pause, stop.cancelled()).await;
     }
 
     /// Only an operator claims dead letters.
@@ -284,43 +322,61 @@ impl<'a> Pump<'a> {
 
     /// Sends as many of these messages as fit into a batch.
     async fn attempt(&mut self, copies: Vec<QueuedCopy>) -> Result<Next, Refused> {
-        let Some(batch) = self.batch_of(&copies) else {
+        let Some(mut batch) = self.batch_of(&copies) else {
             return Ok(Next::Pause(self.course.pause()));
         };
         drop(copies);
-        let (Some((first, _)), Some((last, _))) = (batch.fates.first(), batch.fates.last()) else {
-            return Ok(Next::Batch);
-        };
-        let turn = self.turn().await;
-        let (numbers, count, began) = (*first..=*last, batch.fates.len(), Instant::now());
-        self.course
-            .begin(&self.plan.health.lock(), began.into_std());
-        let result = match batch.is_empty(self.plan) {
-            true => Ok(Answer::Empty),
-            false => self.send(&batch.items).await.map(|()| Answer::Taken),
-        };
-        drop(turn);
-        let view = result
-            .is_err()
-            .then(|| self.assignment.lane.view())
-            .flatten();
-        let attempt = Attempt {
-            is_lane_full: view.is_some_and(|view| is_nearly_full(&view)),
-            numbers,
-            count,
-            began: began.into_std(),
-            ended: Instant::now().into_std(),
-            answer: result
-                .as_ref()
-                .map_or_else(|failure| failure.answer, |answer| *answer),
-        };
-        let next = self.course.handle(&attempt, &mut self.plan.health.lock());
-        match result {
-            Ok(_) => self.finish(batch).await?,
-            Err(failure) if *attempt.numbers.start() == self.next => self.why = failure.why,
-            Err(_) => {}
+        let all = Vec::from_iter(batch.fates.iter().map(|(number, _)| *number));
+        if batch.items.is_empty() {
+            let now = Instant::now();
+            let next = self.tell(&all, now..now, Answer::Empty);
+            return self.finish(batch).await.map(|()| next);
+        }
+        let (began, result) = self.send(&mut batch.items).await;
+        let ended = Instant::now();
+        let (failed, count) = (batch.numbers(Progress::Sent), batch.items.len());
+        if let Err(failure) = &result
+            && batch.numbers(Progress::Waiting).len().max(failed.len()) == count
+        {
+            if all[0] == self.next {
+                self.why.clone_from(&failure.why);
+            }
+            return Ok(self.tell(&all, began..ended, failure.answer));
+        }
+        // The attempt has had several requests, or none has failed. Only the items of the one that has failed are under suspicion.
+        let has_first = batch.items[0].progress == Progress::Stored;
+        batch.keep_stored();
+        let done = Vec::from_iter(batch.fates.iter().map(|(number, _)| *number));
+        let mut next = Next::Batch;
+        if has_first {
+            next = self.tell(&done, began..ended, Answer::Taken);
+        }
+        self.finish(batch).await?;
+        if let Err(failure) = result {
+            self.why = failure.why;
+            next = match failed[..] {
+                [] => Next::Pause(self.course.pause()),
+                _ => self.tell(&failed, began..ended, failure.answer),
+            };
         }
         Ok(next)
+    }
+
+    /// Gives the course the answer for these messages.
+    fn tell(&mut self, numbers: &[u64], time: Range<Instant>, answer: Answer) -> Next {
+        let (Some(first), Some(last)) = (numbers.first(), numbers.last()) else {
+            return Next::Batch;
+        };
+        let view = (answer == Answer::Refused).then(|| self.assignment.lane.view());
+        let attempt = Attempt {
+            is_lane_full: view.flatten().is_some_and(|view| is_nearly_full(&view)),
+            numbers: *first..=*last,
+            count: numbers.len(),
+            began: time.start.into_std(),
+            ended: time.end.into_std(),
+            answer,
+        };
+        self.course.handle(&attempt, &mut self.plan.health.lock())
     }
 
     /// Waits for the other lanes, but not for one that hangs.
@@ -421,28 +477,47 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// Without items, this only connects.
-    async fn send(&mut self, items: &[Item]) -> Result<(), Failure> {
+    /// Also returns when the first request began.
+    async fn send(&mut self, items: &mut [Item]) -> (Instant, Result<(), Failure>) {
+        let mut loan = match self.borrow().await {
+            Ok(loan) => loan,
+            Err(failure) => return (Instant::now(), Err(failure)),
+        };
+        let _turn = self.turn().await;
         let (began, limit) = (Instant::now(), self.plan.timeout());
-        let (mut connection, since) = match self.connection.take() {
-            Some((known, since)) if known.is_open() && began < since + RECONNECT_AFTER => {
-                (known, since)
+        self.course
+            .begin(&self.plan.health.lock(), began.into_std());
+        let until = began + REQUESTS_WITHIN.min(limit / 8);
+        let Ok(result) = timeout(limit, loan.connection().send(items, until)).await else {
+            let has_sent = items.iter().any(|item| item.progress == Progress::Sent);
+            let answer = if has_sent {
+                Answer::TimedOut
+            } else {
+                Answer::Away
+            };
+            return (began, Err(Failure::timeout(answer, limit)));
+        };
+        loan.give_back();
+        (began, result)
+    }
+
+    /// Waits for a connection, and for the end of a pause that the target has asked for.
+    async fn borrow(&mut self) -> Result<Loan, Failure> {
+        let (assignment, plan) = (self.assignment, self.plan);
+        let wait = async {
+            let loan = plan.borrow().await?;
+            while let Some(at) = plan.paused_until() {
+                if at > Instant::now() + QUIET_PAUSE_MAX {
+                    assignment.report("the target throttles this sink: raise its quota".into());
+                }
+                sleep_until(at).await;
             }
-            _ => (
-                within(began, limit, Answer::Away, self.plan.connect()).await?,
-                began,
-            ),
+            Ok(loan)
         };
-        let result = match items {
-            [] => Ok(()),
-            _ => within(began, limit, Answer::TimedOut, connection.send(items)).await,
-        };
-        let is_refusal =
-            |failure: &Failure| matches!(failure.answer, Answer::Refused | Answer::Unsendable);
-        if result.as_ref().err().is_none_or(is_refusal) {
-            self.connection = Some((connection, since));
-        }
-        result
+        let loan = assignment.stop.run_until_cancelled(wait).await;
+        let loan = loan.unwrap_or_else(|| Err(Failure::away("the lane stops")));
+        self.has_files &= loan.is_ok();
+        loan
     }
 
     async fn back_off(&mut self, why: String) {
@@ -460,6 +535,9 @@ impl<'a> Pump<'a> {
             stop,
             ..
         } = self.assignment;
+        if stop.is_cancelled() {
+            return;
+        }
         let mut error = self.why.clone();
         if let Some(first) = self.course.is_stuck().then(|| self.first()).flatten() {
             let (id, number) = (first.id(), self.next);

@@ -12,6 +12,13 @@ const PASSWORD_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Clone)]
 pub struct Secrets(pub Option<PathBuf>);
 
+/// What is checked of the certificate of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verify {
+    ChainAndName,
+    Chain,
+}
+
 impl Secrets {
     pub(crate) fn path(&self, field: &str, name: &str) -> Result<PathBuf, String> {
         if name.is_empty() || name.starts_with('.') || name.contains(['/', '\\', '\0']) {
@@ -37,11 +44,14 @@ impl Secrets {
         Ok(password.into())
     }
 
-    pub(crate) fn tls(&self, files: &SinkTls) -> Result<ClientTls, String> {
+    pub(crate) fn tls(&self, files: &SinkTls, verify: Verify) -> Result<ClientTls, String> {
         let path = |field: &str, name: &Option<String>| {
             name.as_ref().map(|name| self.path(field, name)).transpose()
         };
-        let tls = ClientTls::trusting("tls.ca", path("tls.ca", &files.ca)?.as_deref());
+        let tls = match (path("tls.ca", &files.ca)?, verify) {
+            (Some(ca), Verify::Chain) => ClientTls::trusting_any_name("tls.ca", &ca),
+            (ca, _) => ClientTls::trusting("tls.ca", ca.as_deref()),
+        };
         let tls = match (path("tls.cert", &files.cert)?, path("tls.key", &files.key)?) {
             (Some(cert), Some(key)) => {
                 tls.and_then(|tls| tls.identity_from("tls.cert", &cert, "tls.key", &key))

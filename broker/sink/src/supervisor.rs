@@ -1,4 +1,4 @@
-//! Keeps one pump running for each lane that this node leads.
+//! Keeps one pump running for each lane that this node leads, or sends for its leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::outages::Outages;
 use crate::plan::{Plan, settings_of};
 use crate::pump::Assignment;
 use crate::secrets::Secrets;
+use crate::stand_ins::StandIns;
 
 /// The threads of the pumps, so that encoding and TLS never delay consensus. They start with the first pump.
 struct Threads(Option<Runtime>);
@@ -45,7 +46,13 @@ impl Drop for Threads {
 }
 
 /// Runs the sinks on this many threads, until the future is dropped. Without sinks, it never wakes.
-pub async fn run(cluster: Cluster, outages: Arc<Outages>, secrets: Secrets, thread_count: usize) {
+pub async fn run(
+    cluster: Cluster,
+    outages: Arc<Outages>,
+    stand_ins: Arc<StandIns>,
+    secrets: Secrets,
+    thread_count: usize,
+) {
     let (mut threads, mut tick) = (Threads(None), tick::interval(tick::SLOW));
     let (mut running, mut pumps) = (
         BTreeMap::<Bytes, Arc<Assignment>>::new(),
@@ -61,7 +68,7 @@ pub async fn run(cluster: Cluster, outages: Arc<Outages>, secrets: Secrets, thre
             let led = Vec::from_iter(
                 vacant
                     .flat_map(|id| cluster.sink_lane(id))
-                    .filter(|lane| lane.is_led()),
+                    .filter(|lane| stand_ins.must_send(lane)),
             );
             for lane in led {
                 let Some(runtime) = threads.runtime(thread_count) else {
@@ -76,6 +83,7 @@ pub async fn run(cluster: Cluster, outages: Arc<Outages>, secrets: Secrets, thre
                 let one = Arc::new(Assignment {
                     cluster: cluster.clone(),
                     outages: Arc::clone(&outages),
+                    stand_ins: Arc::clone(&stand_ins),
                     sink: Arc::clone(&sink),
                     plan,
                     lane,

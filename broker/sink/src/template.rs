@@ -1,12 +1,12 @@
-//! Renders a record by a Jinja template. Time and output are bounded, and no value can begin a new line.
+//! Renders a record by a Jinja template. Time and output are bounded, and no value can leave its place in the output.
 
+use std::cell::OnceCell;
 use std::io;
 
-use bytes::Bytes;
-use flotte_api::sinks::{HttpFormat, SinkRecord};
-use flotte_cluster::level::FeatureLevel;
-use minijinja::value::{Serde, ValueKind};
+use flotte_api::sinks::SinkRecord;
+use minijinja::value::{Serde, ValueKind, merge_maps};
 use minijinja::{Environment, Error, ErrorKind, UndefinedBehavior, Value};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use crate::targets::shortened;
@@ -32,19 +32,57 @@ const VARIABLES: [&str; 13] = [
     "properties",
 ];
 
+/// All but the unreserved characters of RFC 3986.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
 pub(crate) struct Template {
     environment: Environment<'static>,
-    format: HttpFormat,
+    /// The setting that holds it.
+    setting: &'static str,
+    escape: Escape,
     reads_json: bool,
-    /// A node below this level cannot render it.
-    pub level: FeatureLevel,
+    /// A node of 0.5.0 cannot render it.
+    pub is_new: bool,
+}
+
+/// How a value is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Escape {
+    Json,
+    /// As text in one line.
+    Line,
+    /// As text in XML or HTML.
+    Markup,
+    /// Percent-encoded.
+    Query,
+    /// The same, and it must not be empty.
+    Path,
+    /// As it is.
+    Name,
+}
+
+/// What the templates of a sink can read of one record.
+pub(crate) struct Variables<'a> {
+    fields: Value,
+    payload: &'a [u8],
+    /// Parsed for the first template that reads it.
+    json: OnceCell<Result<Value, String>>,
 }
 
 struct Bounded(Vec<u8>);
 
+/// Tells a template from a plain URL or name.
+pub(crate) fn is_template(text: &str) -> bool {
+    text.contains("{{") || text.contains("{%")
+}
+
 impl Template {
-    pub fn new(text: &str, format: HttpFormat) -> Result<Self, String> {
-        let invalid = |error: Error| format!("`http.template`: {error}");
+    pub fn new(setting: &'static str, text: &str, escape: Escape) -> Result<Self, String> {
+        let invalid = |error: Error| format!("`{setting}`: {error}");
         let mut environment = Environment::new();
         environment.set_debug(false);
         environment.set_fuel(Some(FUEL));
@@ -63,7 +101,7 @@ impl Template {
         };
         if let Some(unknown) = used.iter().filter(|name| !is_known(name)).min() {
             return Err(format!(
-                "`http.template`: there is no variable `{unknown}`: use {}",
+                "`{setting}`: there is no variable `{unknown}`: use {}",
                 VARIABLES.join(", ")
             ));
         }
@@ -80,18 +118,9 @@ impl Template {
         ) {
             return Err(invalid(error));
         }
-        if text.trim().is_empty() {
-            return Err("`http.template` is empty, so no message would be sent".into());
-        }
 
         environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
-        environment.set_formatter(move |out, _, value| {
-            let text = match format {
-                HttpFormat::Json if !value.is_safe() => json!(value).to_string(),
-                _ => value.to_string().replace('\n', "\\n").replace('\r', "\\r"),
-            };
-            Ok(out.write_str(&text)?)
-        });
+        environment.set_formatter(move |out, _, value| Ok(out.write_str(&escape.apply(value)?)?));
         let is_new = used.contains("timestamp_us")
             || text
                 .split('|')
@@ -99,60 +128,43 @@ impl Template {
                 .any(|rest| rest.trim_start().starts_with("number"));
         Ok(Self {
             environment,
-            level: if is_new {
-                FeatureLevel::SINK_TIMES
-            } else {
-                FeatureLevel::SINKS
-            },
-            format,
+            setting,
+            escape,
             reads_json: used.contains("json"),
+            is_new,
         })
     }
 
     /// An error is the reason of a dead letter.
-    pub fn render(&self, record: &SinkRecord, payload: &[u8]) -> Result<Bytes, String> {
-        if record
-            .payload
-            .iter()
-            .chain(&record.payload_base64)
-            .any(|text| text.len() > BYTES_MAX)
-        {
-            return Err(format!(
-                "a template takes payloads of at most {BYTES_MAX} bytes"
-            ));
-        }
-        let mut variables = json!(record);
-        variables["levels"] = record.topic.split('/').collect();
-        let mut hint = String::new();
-        if self.reads_json {
-            // Firmware in C often sends the null byte that ends its text.
-            let end = payload
-                .iter()
-                .rposition(|byte| *byte != 0)
-                .map_or(0, |last| last + 1);
-            match serde_json::from_slice(&payload[..end]) {
-                Ok(json) => variables["json"] = json,
-                Err(error) => hint = format!("; the payload is not JSON: {error}"),
-            }
+    pub fn render(&self, variables: &Variables) -> Result<String, String> {
+        let (mut all, mut hint) = (variables.fields.clone(), String::new());
+        match self.reads_json.then(|| variables.json()) {
+            Some(Ok(json)) => all = merge_maps([all, Value::from_pairs([("json", json.clone())])]),
+            Some(Err(error)) => hint = format!("; the payload is not JSON: {error}"),
+            None => {}
         }
         let mut output = Bounded(Vec::new());
         let rendered = self
             .environment
             .get_template(NAME)
-            .and_then(|template| template.render_captured_to(Serde(&variables), &mut output));
+            .and_then(|template| template.render_captured_to(all, &mut output));
         rendered.map_err(|error| match error.kind() {
             ErrorKind::WriteFailure => format!("the template writes more than {BYTES_MAX} bytes"),
             _ => shortened(&format!(
-                "the template failed{}: {error}{hint}",
-                self.place_of(&error).unwrap_or_default()
+                "the template failed{} in `{}`: {error}{hint}",
+                self.place_of(&error).unwrap_or_default(),
+                self.setting
             )),
         })?;
-        let text = output.0.trim_ascii();
-        if self.format == HttpFormat::Json && !text.is_empty() {
+        let text = match self.escape {
+            Escape::Name => &output.0,
+            _ => output.0.trim_ascii(),
+        };
+        if self.escape == Escape::Json && !text.is_empty() {
             serde_json::from_slice::<serde_json::Value>(text)
                 .map_err(|error| format!("the template does not write JSON: {error}"))?;
         }
-        Ok(Bytes::copy_from_slice(text))
+        Ok(String::from_utf8_lossy(text).into())
     }
 
     /// Quotes the expression that has failed.
@@ -170,6 +182,53 @@ impl Template {
                 .get(start..range.end)?
                 .trim_matches([' ', '{', '}', '%'])
         ))
+    }
+}
+
+impl Escape {
+    fn apply(self, value: &Value) -> Result<String, Error> {
+        let invalid = |why| Err(Error::new(ErrorKind::InvalidOperation, why));
+        if self == Self::Json && !value.is_safe() {
+            return Ok(json!(value).to_string());
+        }
+        let text = value.to_string();
+        Ok(match self {
+            Self::Json | Self::Line => text.replace('\n', "\\n").replace('\r', "\\r"),
+            _ if value.is_none() => return invalid("the value is null"),
+            Self::Path if text.is_empty() => return invalid("a value in a path is empty"),
+            Self::Path | Self::Query => utf8_percent_encode(&text, RESERVED).collect(),
+            Self::Markup => minijinja::HtmlEscape(&text).to_string(),
+            Self::Name => text,
+        })
+    }
+}
+
+impl<'a> Variables<'a> {
+    pub fn new(record: &SinkRecord, payload: &'a [u8]) -> Result<Self, String> {
+        let mut texts = record.payload.iter().chain(&record.payload_base64);
+        if texts.any(|text| text.len() > BYTES_MAX) {
+            return Err(format!(
+                "a template takes payloads of at most {BYTES_MAX} bytes"
+            ));
+        }
+        let mut fields = json!(record);
+        fields["levels"] = record.topic.split('/').collect();
+        Ok(Self {
+            fields: Serde(&fields).into(),
+            payload,
+            json: OnceCell::new(),
+        })
+    }
+
+    fn json(&self) -> &Result<Value, String> {
+        self.json.get_or_init(|| {
+            // Firmware in C often sends the null byte that ends its text.
+            let last = self.payload.iter().rposition(|byte| *byte != 0);
+            let text = &self.payload[..last.map_or(0, |last| last + 1)];
+            let json = serde_json::from_slice::<serde_json::Value>(text);
+            json.map(|json| Serde(&json).into())
+                .map_err(|error| error.to_string())
+        })
     }
 }
 
@@ -241,7 +300,7 @@ fn escaped(text: &str, special: &[char]) -> String {
 mod tests {
     use super::*;
 
-    fn render(text: &str, format: HttpFormat, payload: &str) -> Result<Bytes, String> {
+    fn render(text: &str, escape: Escape, payload: &str) -> Result<String, String> {
         let record = SinkRecord {
             topic: "air/7".into(),
             clientid: "a b,c=d\ne".into(),
@@ -249,7 +308,8 @@ mod tests {
             payload: Some(payload.into()),
             ..SinkRecord::default()
         };
-        Template::new(text, format)?.render(&record, payload.as_bytes())
+        Template::new("http.template", text, escape)?
+            .render(&Variables::new(&record, payload.as_bytes())?)
     }
 
     #[test]
@@ -257,7 +317,7 @@ mod tests {
         let line = "{{ levels[0] | tag }},id={{ clientid | tag }} t={{ json.t | field }},s={{ json.s | field }},on={{ json.on | field }} {{ timestamp }}\r\n";
         let rendered = render(
             line,
-            HttpFormat::Lines,
+            Escape::Line,
             r#"{"t": 1.5, "s": "\\\" x=1\n", "on": true}"#,
         );
         assert_eq!(
@@ -265,12 +325,16 @@ mod tests {
             r#"air,id=a\ b\,c\=d\ne t=1.5,s="\\\" x=1\n",on=true 5"#
         );
         assert_eq!(
-            render("{{ payload | safe }}", HttpFormat::Lines, "a\r\nb").unwrap(),
+            render("{{ payload | safe }}", Escape::Line, "a\r\nb").unwrap(),
             r"a\r\nb"
+        );
+        assert_eq!(
+            render("<a>{{ payload }}</a>", Escape::Markup, "<&").unwrap(),
+            "<a>&lt;&amp;</a>"
         );
         let object = r#"{"a": {{ payload }}, "b": {{ qos | tojson }}}"#;
         assert_eq!(
-            render(object, HttpFormat::Json, r#"1, "c": 2"#).unwrap(),
+            render(object, Escape::Json, r#"1, "c": 2"#).unwrap(),
             r#"{"a": "1, \"c\": 2", "b": 0}"#
         );
     }
@@ -278,7 +342,7 @@ mod tests {
     #[test]
     fn numbers_are_read_as_firmware_sends_them() {
         for payload in ["{\"t\": 1.5}\0\0", r#"{"t": " 1.5"}"#] {
-            let rendered = render("{{ json.t | number }}", HttpFormat::Lines, payload);
+            let rendered = render("{{ json.t | number }}", Escape::Line, payload);
             assert_eq!(rendered.unwrap(), "1.5");
         }
     }
@@ -293,11 +357,10 @@ mod tests {
                 "",
                 "`http.template`: unknown filter",
             ),
-            (" ", "", "is empty"),
             (
                 "{{ json.a | field }}",
                 "{}",
-                "at `json.a | field`: undefined",
+                "at `json.a | field` in `http.template`: undefined",
             ),
             ("{{ json.a }}", "x", "not JSON"),
             ("{{ json | number }}", r#""NaN""#, "no number"),
@@ -314,7 +377,7 @@ mod tests {
                 "more than",
             ),
         ] {
-            let error = render(text, HttpFormat::Lines, payload).unwrap_err();
+            let error = render(text, Escape::Line, payload).unwrap_err();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

@@ -177,10 +177,12 @@ async fn serve(
         reloader,
         recorder,
         vitals,
-        sink_outages: start_sinks(&shared),
+        sink_outages: Arc::default(),
+        sink_stand_ins: Arc::default(),
         open: open.clone(),
         controls: controls.clone(),
     };
+    start_sinks(&context);
     local.set_admin(context.clone());
     tokio::spawn(admin.run(context, stop_admin.clone()));
     let node = Running {
@@ -210,18 +212,15 @@ fn watch_configuration(config: &Config, reloader: &Arc<Reloader>, hangup: Signal
     tokio::spawn(reload_at(hangup, Arc::clone(reloader)));
 }
 
-fn start_sinks(shared: &Shared) -> Arc<flotte_sink::Outages> {
-    let (outages, secrets) = (
-        Arc::default(),
-        flotte_sink::Secrets(shared.config.sinks.secrets_dir.clone()),
-    );
+fn start_sinks(context: &admin::Context) {
     tokio::spawn(flotte_sink::run(
-        shared.cluster().clone(),
-        Arc::clone(&outages),
-        secrets,
+        context.shared.cluster().clone(),
+        Arc::clone(&context.sink_outages),
+        Arc::clone(&context.sink_stand_ins),
+        flotte_sink::Secrets(context.shared.config.sinks.secrets_dir.clone()),
         runtime::threads_for(cores()),
     ));
-    outages
+    tokio::spawn(admin::find_stand_ins(context.clone()));
 }
 
 /// Spawns the node's background tasks.

@@ -126,8 +126,9 @@ impl FeatureLevel {
     /// The refusal of an Open says how old the connection is that it would replace.
     pub const DATED_CONFLICTS: FeatureLevel = FeatureLevel(11);
 
-    /// Templates of sinks have the variable `timestamp_us` and the filter `number`.
-    pub const SINK_TIMES: FeatureLevel = FeatureLevel(11);
+    /// Sinks have `timestamp_us` and `number` in templates, templates for addresses, the format `object`, a content type,
+    /// compression, and more parameters in the URL of PostgreSQL.
+    pub const SINK_OPTIONS: FeatureLevel = FeatureLevel(11);
 
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);

@@ -84,14 +84,18 @@ impl Cluster {
 impl SinkLane {
     /// Tells whether this node must send the lane's messages: it leads the group, and holds the lease.
     pub fn is_led(&self) -> bool {
-        let node = &self.node;
-        let leader = node
-            .groups
-            .read()
+        let groups = self.node.groups.read();
+        let leader = groups
             .get(&self.group)
             .and_then(|replica| replica.group.leader());
-        leader == Some(node.id)
-            && node.lease.held()
+        drop(groups);
+        leader == Some(self.node.id) && self.is_readable()
+    }
+
+    /// Tells whether this node holds its lease, and has a whole replica of the lane.
+    pub fn is_readable(&self) -> bool {
+        let node = &self.node;
+        node.lease.held()
             && !self.incarnation.tasks.end.is_cancelled()
             && node
                 .machine_of(self.group)

@@ -1,6 +1,7 @@
 //! Sinks with an HTTP target. The stage `sinks` has the other targets, and the fault run `fleet` breaks nodes under a sink.
 
 mod delivery;
+mod nodes;
 mod settings;
 mod storage;
 

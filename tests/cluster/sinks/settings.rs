@@ -56,6 +56,26 @@ fn a_wrong_setting_is_named_and_changes_nothing() {
             "`http.template`",
         ),
         (
+            json!({ "http": { "url": "http://{{ clientid }}/" } }),
+            400,
+            "only the path and the query",
+        ),
+        (
+            json!({ "http": { "url": url, "content_type": "a/b\r\nc: d" } }),
+            400,
+            "`http.content_type`",
+        ),
+        (
+            json!({ "http": { "url": url, "template": " " } }),
+            400,
+            "is empty",
+        ),
+        (
+            json!({ "kafka": { "brokers": ["127.0.0.1:1"], "topic": "t", "key": "{{ client }}" } }),
+            400,
+            "`kafka.key`",
+        ),
+        (
             json!({ "postgres": "postgres://u:hush@127.0.0.1/d" }),
             400,
             "use an object",

@@ -24,6 +24,7 @@ pub struct Context {
     pub recorder: PrometheusHandle,
     pub vitals: Arc<Vitals>,
     pub sink_outages: Arc<flotte_sink::Outages>,
+    pub sink_stand_ins: Arc<flotte_sink::StandIns>,
     /// Cancelled once all listeners accept clients.
     pub open: CancellationToken,
     pub controls: Controls,

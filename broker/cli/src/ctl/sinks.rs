@@ -95,7 +95,15 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 note(format_args!("{}: {}", Visible(&name), Visible(why)));
                 return Ok(Exit::Refused);
             }
-            (json!(tested), "the target accepts the sink\n".into())
+            let unchecked =
+                (tested.unchecked.as_ref()).map(|what| format!("not checked: {}\n", Visible(what)));
+            (
+                json!(tested),
+                format!(
+                    "the target accepts the sink\n{}",
+                    unchecked.unwrap_or_default()
+                ),
+            )
         }
         SinksCommand::Skip(Named { name }) => {
             let skipping: Skipping = api.post(&path(&name, "/skip"), &json!({}))?;

@@ -1,8 +1,8 @@
 //! What all kinds of target have in common.
 
+mod hosts;
 mod http;
 mod kafka;
-mod kafka_quota;
 mod postgres;
 
 use std::fmt::Display;
@@ -12,11 +12,13 @@ use std::time::Duration;
 use flotte_api::sinks::SinkSettings;
 use flotte_text::visible;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
-use crate::batch::Item;
+use crate::batch::{Item, Progress, set_progress};
 use crate::course::Answer;
+use crate::pool::Sharing;
 use crate::secrets::Secrets;
+use crate::template::Variables;
 
 const ERROR_CHARS_MAX: usize = 400;
 
@@ -27,15 +29,57 @@ pub(crate) type Connecting = BoxFuture<'static, Result<Box<dyn Connection>, Stri
 pub(crate) trait Target: Send + Sync {
     /// Reads the files of the target; blocks.
     fn load(self: Arc<Self>, secrets: &Secrets) -> Result<Connecting, String>;
+
+    fn sharing(&self) -> Sharing;
+
+    /// Tells whether [`Target::address`] must be called.
+    fn has_templates(&self) -> bool {
+        false
+    }
+
+    /// Sets the place and the key of an item. An error makes it a dead letter.
+    fn address(&self, _: &mut Item, _: &Variables) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Tells whether a node of 0.5.0 would refuse these settings, also without templates.
+    fn is_new(&self) -> bool;
+
+    /// The target has stored a batch, but has asked for no further one before this time.
+    fn paused_until(&self) -> Option<Instant> {
+        None
+    }
 }
 
-/// The connection of one lane. It is dropped after any failure but a refusal.
+/// It is dropped after a timeout.
 pub(crate) trait Connection: Send {
-    /// Succeeds only when the target has stored all items. An empty batch is a test, and stores nothing.
-    fn send<'a>(&'a mut self, items: &'a [Item]) -> BoxFuture<'a, Result<(), Failure>>;
+    /// Sends at least one item, in one request or more, and sets the [`Progress`] of each. It begins no
+    /// further request after a failure, or after `until`. The first item that is not stored must be among those that have failed.
+    fn send<'a>(
+        &'a mut self,
+        items: &'a mut [Item],
+        until: Instant,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
 
-    fn is_open(&self) -> bool {
-        true
+    /// Checks what it can without storing a record.
+    fn test(&mut self) -> BoxFuture<'_, Result<Tested, Failure>>;
+
+    /// A connection closes after a failure that new secrets or addresses may mend.
+    fn is_open(&self) -> bool;
+}
+
+/// A test that has passed.
+#[derive(Debug, Default)]
+pub struct Tested {
+    /// What it could not check.
+    pub unchecked: Option<String>,
+}
+
+impl Tested {
+    fn except(unchecked: impl Display) -> Self {
+        Self {
+            unchecked: Some(shortened(&unchecked.to_string())),
+        }
     }
 }
 
@@ -58,22 +102,34 @@ impl Failure {
         Self::new(Answer::Away, why)
     }
 
+    pub fn timeout(answer: Answer, limit: Duration) -> Self {
+        Self::new(
+            answer,
+            format!("timeout: no answer within {} ms", limit.as_millis()),
+        )
+    }
+
+    fn is_refusal(&self) -> bool {
+        matches!(self.answer, Answer::Refused | Answer::Unsendable)
+    }
+
     /// Refuses a batch for which the target would only close its connection.
-    fn if_larger(items: &[Item], bytes_max: usize) -> Result<(), Self> {
+    fn if_larger(items: &mut [Item], bytes_max: usize) -> Result<(), Self> {
         if items.iter().map(|item| item.encoded.len()).sum::<usize>() <= bytes_max {
             return Ok(());
         }
+        set_progress(items, Progress::Sent);
         let why = format!("the record has more than {bytes_max} bytes");
         Err(Self::new(Answer::Unsendable, why))
     }
 }
 
-pub(crate) fn of(settings: &SinkSettings) -> Result<Arc<dyn Target>, String> {
+pub(crate) fn of(settings: &SinkSettings, timeout: Duration) -> Result<Arc<dyn Target>, String> {
     Ok(
         match (&settings.http, &settings.postgres, &settings.kafka) {
             (Some(one), None, None) => Arc::new(http::Service::new(one)?),
             (None, Some(one), None) => Arc::new(postgres::Database::new(one)?),
-            (None, None, Some(one)) => Arc::new(kafka::Topic::new(one)?),
+            (None, None, Some(one)) => Arc::new(kafka::Kafka::new(one, timeout)?),
             _ => {
                 return Err(
                     "a sink needs exactly one target: `http`, `postgres` or `kafka`".into(),
@@ -83,16 +139,13 @@ pub(crate) fn of(settings: &SinkSettings) -> Result<Arc<dyn Target>, String> {
     )
 }
 
-/// Fails with `answer` if an attempt takes longer than `limit`, from `began` on.
+/// A target that does not connect or pass a test within `limit` is away.
 pub(crate) async fn within<T>(
-    began: Instant,
     limit: Duration,
-    answer: Answer,
-    attempt: impl Future<Output = Result<T, Failure>>,
+    step: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let why = || format!("timeout: no answer within {} ms", limit.as_millis());
-    let result = timeout_at(began + limit, attempt).await;
-    result.map_err(|_| Failure::new(answer, why()))?
+    let result = timeout(limit, step).await;
+    result.map_err(|_| Failure::timeout(Answer::Away, limit))?
 }
 
 /// Makes one short line of an error, which may quote a client or a target.

@@ -41,6 +41,13 @@ impl ClientTls {
         Ok(Self::with_verifier(Arc::new(servers(key, ca, None)?)))
     }
 
+    /// Accepts each certificate of the CAs in the file `ca`, whichever host it names. Old kinds of certificate pass too.
+    pub fn trusting_any_name(key: &'static str, ca: &Path) -> Result<Self, SetupError> {
+        let mut verifier = servers(key, Some(ca), None)?;
+        (verifier.takes_any_name, verifier.takes_old) = (true, true);
+        Ok(Self::with_verifier(Arc::new(verifier)))
+    }
+
     /// The settings of a bridge, without its own certificate.
     pub fn of_bridge(config: &bridge::Config) -> Result<Self, SetupError> {
         let parse = |text: &[u8]| {

@@ -16,6 +16,7 @@ pub struct Servers {
     trust: Trust,
     /// X.509 v1 is accepted, and a host that is only in the common name.
     pub takes_old: bool,
+    pub takes_any_name: bool,
     signatures: Signatures,
 }
 
@@ -24,6 +25,7 @@ impl Servers {
         Servers {
             trust,
             takes_old: false,
+            takes_any_name: false,
             signatures: Signatures::default(),
         }
     }
@@ -39,12 +41,15 @@ impl ServerCertVerifier for Servers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chained = self.trust.verify(own, intermediates, Purpose::Server, now);
+        if self.takes_any_name && chained.is_ok() {
+            return Ok(ServerCertVerified::assertion());
+        }
         let error = match chained.and_then(|()| verify_server_name(&own.try_into()?, name)) {
             Ok(()) => return Ok(ServerCertVerified::assertion()),
             Err(error @ Error::InvalidCertificate(CertificateError::Revoked)) => return Err(error),
             Err(error) => error,
         };
-        let has_name = certificate::is_for_host(own, &name.to_str());
+        let has_name = self.takes_any_name || certificate::is_for_host(own, &name.to_str());
         if self.trust.contains(own) && certificate::is_self_issued(own) {
             check_trusted(own, Purpose::Server, now)?;
         } else if !certificate::host_names(own).is_empty() {

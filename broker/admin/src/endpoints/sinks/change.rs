@@ -48,7 +48,7 @@ pub(crate) async fn set(
             .map_err(|why| invalid(&cut(&why, ERROR_CHARS_MAX)))?;
         obstacle(
             shared,
-            "templates with `timestamp_us` or `number`",
+            "the settings of sinks that 0.6.0 has added",
             plan.level(),
         )
         .map_or(Ok(()), Err)?;

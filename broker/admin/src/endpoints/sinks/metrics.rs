@@ -32,7 +32,7 @@ pub(crate) fn render(context: &Context, text: &mut String) {
         states.push((
             label,
             (
-                context.sink_outages.error_of(&sink).is_none(),
+                super::state::error_of(context, &sink).is_none(),
                 sink.record.paused,
             ),
         ));

@@ -3,6 +3,7 @@
 pub(crate) mod change;
 pub(crate) mod dead;
 pub(crate) mod metrics;
+pub(crate) mod stand_in;
 pub(crate) mod state;
 pub(crate) mod why;
 
@@ -56,26 +57,29 @@ pub(crate) async fn show(
     Ok(Json(describe(&context.shared, &sink).await))
 }
 
-/// This node sends an empty batch. The others check their files, because each of them may come to lead a lane.
+/// This node tests the target. The others check their files, because each of them may come to lead a lane.
 pub(crate) async fn test(
     State(context): State<Context>,
     Path(name): Path<String>,
 ) -> Result<Json<SinkTest>, Response> {
     let sink = find(&context.shared, &name)?;
     let tested = async {
-        plan_of(&context.shared, settings_of(&sink)?)?
+        let tested = plan_of(&context.shared, settings_of(&sink)?)?
             .test(TEST_WITHIN)
             .await?;
         let mut answers = queries::ask_all(&context.shared, &CheckFiles { name })
             .await
             .given
             .into_iter();
-        answers.try_for_each(|(node, checked)| checked.map_err(|why| format!("node {node}: {why}")))
+        answers
+            .try_for_each(|(node, checked)| checked.map_err(|why| format!("node {node}: {why}")))?;
+        Ok::<_, String>(tested.unchecked)
     };
-    let error = tested.await.err();
+    let tested = tested.await;
     Ok(Json(SinkTest {
-        ok: error.is_none(),
-        error,
+        ok: tested.is_ok(),
+        error: tested.clone().err(),
+        unchecked: tested.unwrap_or_default(),
     }))
 }
 

@@ -53,8 +53,22 @@ impl queries::Query for FindLanes {
                 delivered: view.delivered,
             })
         });
-        (lanes.collect(), context.sink_outages.error_of(&sink))
+        (lanes.collect(), error_of(&context, &sink))
     }
+}
+
+/// Why this node cannot deliver a lane of the sink. A leader without a majority still leads, but its lanes neither take nor settle.
+pub(super) fn error_of(context: &Context, sink: &Sink) -> Option<String> {
+    context.sink_outages.error_of(sink).or_else(|| {
+        let cluster = context.shared.cluster();
+        let lost = cluster.status().without_quorum;
+        let mut lanes = sink.lanes().iter().flat_map(|id| cluster.sink_lane(id));
+        let lane = lanes.find(|lane| lost.contains(&lane.group))?;
+        Some(format!(
+            "the session group {} of a lane has no majority: see `flotte ctl groups`",
+            lane.group
+        ))
+    })
 }
 
 pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
@@ -118,17 +132,16 @@ pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
 
 /// One sentence for each sink that this node cannot deliver.
 pub(crate) fn problems(context: &Context) -> impl Iterator<Item = String> {
-    context
-        .shared
-        .cluster()
-        .sinks()
-        .into_iter()
-        .filter_map(|sink| {
-            // Backticks are formatting in a sentence, and the error may quote a client.
-            let why = context.sink_outages.error_of(&sink)?.replace('`', "'");
-            Some(format!(
-                "the sink {} is down ({why}): see `flotte ctl sinks`",
-                sink.record.name
-            ))
-        })
+    let sinks = context.shared.cluster().sinks();
+    sinks.into_iter().filter_map(|sink| {
+        // Backticks are formatting in a sentence, and the error may quote a client.
+        let (name, plain) = (&sink.record.name, |why: String| why.replace('`', "'"));
+        if let Some(why) = context.sink_outages.error_of(&sink).map(plain) {
+            return Some(format!("the sink {name} is down ({why}): see `flotte ctl sinks`"));
+        }
+        let why = plain(context.sink_outages.covered_error_of(&sink)?);
+        Some(format!(
+            "other nodes send the sink {name} for this node, which cannot read a file ({why}): put it into `sinks.secrets_dir`"
+        ))
+    })
 }
