@@ -7,6 +7,7 @@ import time
 import traceback
 
 import far_ends
+import faults
 import node_logs
 import to_http
 import to_kafka
@@ -56,9 +57,10 @@ def main():
             with processes:
                 nodes = Nodes(processes, flotte)
                 run(vars(to_http), nodes)
-                if chosen(vars(to_kafka), word):
+                if chosen(vars(to_kafka) | vars(faults), word):
                     with kafka(3 if IS_LONG else 1, nodes.secrets) as brokers:
-                        run(vars(to_kafka), nodes, brokers)
+                        nodes.await_leaders()
+                        run(vars(to_kafka) | vars(faults), nodes, brokers)
                 # The last of these kills a node.
                 run(vars(to_postgres), nodes, database)
             run(globals(), flotte, database)

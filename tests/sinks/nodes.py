@@ -1,11 +1,13 @@
 """Three nodes, and what an operator and devices do with their sinks."""
 
+import collections
 import contextlib
 import json
 import re
 import urllib.request
 from pathlib import Path
 
+import node_logs
 from client import Client
 from far_ends import PASSWORD
 from live_cluster import PATIENCE_S, Failed, start_cluster, wait_for
@@ -52,9 +54,30 @@ class Nodes:
     def ctl(self, *words, text=""):
         return json.loads(self.processes.run(self.flotte, "ctl", "--json", f"--url=http://{self.alive[-1]['admin']}", *words, text=text))
 
+    def await_leaders(self):
+        """The first node leads all groups at first. A lane whose leader changes may repeat what it has sent ahead."""
+        def spread():
+            led = collections.Counter(group["leader"] for group in self.ctl("groups")["items"])
+            return len(led) == len(self.alive) and max(led.values()) - min(led.values()) <= 1
+
+        until(spread, True)
+
     def kill_first(self):
         self.processes.kill("node-0")
         del self.alive[0]
+
+    @contextlib.contextmanager
+    def killed(self, index):
+        """The node returns with its addresses."""
+        name, node = f"node-{index}", self.alive[index]
+        self.processes.kill(name)
+        node_logs.collect(self.processes.directory / f"{name}.log")
+        try:
+            yield
+        finally:
+            command = [word for word in self.processes.running[name].args if "-bind=" not in word]
+            self.processes.start(name, *command, *(f"--{port}-bind={node[port]}" for port in ("mqtt", "cluster", "admin")))
+            until(lambda: is_ready(node), True)
 
     @contextlib.contextmanager
     def sink(self, name, **settings):

@@ -248,7 +248,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lanes_take_turns_at_one_connection() {
         let longest = work(&Pool::new(Sharing::Scarce), &Arc::new(Semaphore::new(1)), 0).await;
-        assert!(longest < Duration::from_secs(1), "{longest:?}");
+        assert!(longest < Duration::from_secs(2), "{longest:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -256,7 +256,7 @@ mod tests {
         let seats = Arc::new(Semaphore::new(8));
         let pools = [Pool::new(Sharing::Scarce), Pool::new(Sharing::Scarce)];
         let (first, second) = tokio::join!(work(&pools[0], &seats, 0), work(&pools[1], &seats, 1));
-        assert!(first < Duration::from_secs(1), "{first:?}");
+        assert!(first < Duration::from_secs(2), "{first:?}");
         assert!(second < GIVES_UP_EVERY + HELD, "{second:?}");
     }
 

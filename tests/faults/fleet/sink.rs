@@ -1,4 +1,4 @@
-//! A sink whose target hangs, fails and refuses. It must get every acknowledged reading, first in the order of its publisher.
+//! A sink whose target hangs, fails, throttles and refuses. It must get every acknowledged reading, first in the order of its publisher.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -46,6 +46,9 @@ pub async fn add(world: &Arc<World>, admin: &AdminPort, seed: u64) {
         };
         if !world.is_ending() && records.iter().filter_map(number_of).any(is_bad) {
             return Reply::With(422, String::new());
+        }
+        if chance == 6 {
+            return Reply::With(429, String::new());
         }
         // Some batches are stored although their answer is lost.
         records
