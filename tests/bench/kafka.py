@@ -42,13 +42,15 @@ class Kafka:
         self.addresses = {name: free[at * count:][:count] for at, name in enumerate(names)}
         self.plain = self.addresses["PLAINTEXT"]
         # Tests are short, so they gain nothing from the second compiler.
-        self.java = [find("java"), "-Xmx512m", "-XX:+UseSerialGC", *["-XX:TieredStopAtLevel=1"] * bool(certificates), "-cp", f"{LIBRARIES}/*"]
+        compilers = ["-XX:TieredStopAtLevel=1"] * bool(certificates)
+        self.java = [find("java"), "-Xmx512m", "-XX:+UseSerialGC", *compilers, "-cp", f"{LIBRARIES}/*"]
         self.brokers = [Broker(self.java[0], folder / str(number)) for number in range(count)]
         for number, broker in enumerate(self.brokers):
             broker.directory.mkdir()
             (broker.directory / "config").write_text(self.config(number) + SECURITY * bool(certificates))
             if certificates:
-                (broker.directory / "server.pem").write_text("".join((certificates / name).read_text() for name in ("server.key", "server.pem")))
+                parts = [(certificates / name).read_text() for name in ("server.key", "server.pem")]
+                (broker.directory / "server.pem").write_text("".join(parts))
 
     def config(self, number: int) -> str:
         count = len(self.brokers)

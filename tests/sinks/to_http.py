@@ -139,5 +139,6 @@ def test_the_webhook_example_of_the_guide_gets_one_record_in_each_request(nodes)
         sink.drains(dead=2, delivered=202)
         hook.shutdown()
     paths = {"a": "a", "b?c=d& e": "b%3Fc%3Dd%26%20e"}
+    known = [(at, paths[device]) for at, device in enumerate(devices) if device in paths]
     equal([(path, kind, body["celsius"]) for path, kind, body in found],
-          [(f"/devices/{paths[device]}/readings", "application/vnd.fleet+json", at) for at, device in enumerate(devices) if device in paths])
+          [(f"/devices/{path}/readings", "application/vnd.fleet+json", at) for at, path in known])
