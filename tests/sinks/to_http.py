@@ -142,3 +142,29 @@ def test_the_webhook_example_of_the_guide_gets_one_record_in_each_request(nodes)
     known = [(at, paths[device]) for at, device in enumerate(devices) if device in paths]
     equal([(path, kind, body["celsius"]) for path, kind, body in found],
           [(f"/devices/{path}/readings", "application/vnd.fleet+json", at) for at, path in known])
+
+
+def test_a_webhook_gets_the_published_bytes_and_its_errors_hide_the_query(nodes):
+    payloads, found = [b" a\nb\0", b"", b"\xff"], []
+
+    class Hook(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            if body == b"lost":
+                return self.send_error(404, f"Cannot POST {self.path}")
+            found.append((self.headers["Content-Type"], body))
+            self.send_response_only(204)
+            return self.end_headers()
+
+        error_message_format = "%(message)s"
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Hook) as hook:
+        threading.Thread(target=hook.serve_forever, daemon=True).start()
+        with nodes.sink("raw", http={"url": f"http://127.0.0.1:{hook.server_port}/in?code=open-sesame", "format": "payload"}) as sink:
+            sink.publish([*payloads, b"lost"])
+            sink.becomes(lambda state: "Cannot POST /in?code=..." in str(state["error"]))
+        hook.shutdown()
+    equal(found, [("application/octet-stream", payload) for payload in payloads])

@@ -1,6 +1,7 @@
 """Sinks to Apache Kafka. kcat reads what they write. The tests with `long` in their names run only with `--long`, on three brokers."""
 
 import json
+import signal
 import socket
 import threading
 from pathlib import Path
@@ -131,6 +132,16 @@ def test_the_test_of_a_kafka_sink_changes_nothing(nodes, kafka):
     assert "misspelt" not in topics(kafka)
 
 
+def test_a_forbidden_kafka_topic_of_a_template_holds_up_no_other(nodes, kafka):
+    kafka.tool("AclCommand", "--add", "--topic", "split.closed", "--allow-principal", "User:other", "--operation", "Write")
+    with nodes.sink("split", kafka=secured(kafka, "split.{{ levels[1] }}"), lanes=1) as sink:
+        for number in range(10):
+            sink.burst("broken", [("split/closed", b"x")] * 500)
+            sink.burst(DEVICES[0], [("split/open", b"%d" % number)])
+        sink.drains(dead=5000, delivered=10)
+    equal(payloads(kafka, "split.open"), numbers(10, DEVICES[:1]))
+
+
 def test_the_limits_of_a_kafka_topic_cost_only_the_record_that_is_too_large(nodes, kafka):
     kafka.create("strict", "--config", "max.message.bytes=10000", "--config", "message.timestamp.before.max.ms=1500")
     with nodes.sink("strict", kafka={"brokers": kafka.plain, "topic": "strict"}, paused=True, lanes=1) as sink:
@@ -186,6 +197,21 @@ def test_long_a_kafka_partition_without_enough_replicas_causes_no_repeats(nodes,
             kafka.brokers[2].start_again()
         kafka.await_brokers()
     equal(payloads(kafka, "wide"), numbers(10, devices))
+
+
+def test_long_a_frozen_kafka_leader_costs_no_timeout(nodes, kafka):
+    kafka.create("frozen", "--replica-assignment", "2:1:0")
+    with nodes.sink("frozen", kafka={"brokers": kafka.plain, "topic": "frozen"}, timeout_ms=600_000) as sink:
+        sink.publish([0], DEVICES)
+        sink.drains(delivered=len(DEVICES))
+        kafka.brokers[2].process.send_signal(signal.SIGSTOP)
+        try:
+            sink.publish([1], DEVICES)
+            sink.drains(delivered=2 * len(DEVICES))
+        finally:
+            kafka.brokers[2].process.send_signal(signal.SIGCONT)
+    until(lambda: len(topics(kafka)["frozen"][0]["isrs"]), 3)
+    equal(payloads(kafka, "frozen"), numbers(2))
 
 
 def test_long_kills_of_kafka_brokers_lose_nothing(nodes, kafka):

@@ -103,6 +103,8 @@ pub enum HttpFormat {
     Lines,
     /// One record in each request.
     Object,
+    /// The bytes that the client has published, one message in each request.
+    Payload,
 }
 
 /// A PostgreSQL database. Set either `table` or `statement`.

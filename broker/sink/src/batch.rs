@@ -1,6 +1,7 @@
 //! The messages of one attempt, and their outcomes.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use flotte_cluster::handle::QueuedCopy;
@@ -92,6 +93,14 @@ impl Batch {
         items.map(|item| item.number).collect()
     }
 
+    /// From the time of the first of these items to that of the newest.
+    pub fn times_ms(&self, is_wanted: impl Fn(&Item) -> bool) -> RangeInclusive<u64> {
+        let items = self.items.iter().filter(|item| is_wanted(item));
+        let mut times = items.map(|item| item.stamped.stamp.time_ms);
+        let first = times.next().unwrap_or_default();
+        first..=times.fold(first, u64::max)
+    }
+
     /// Forgets the items that the target has not stored. They stay in the lane.
     pub fn keep_stored(&mut self) {
         let mut items = std::mem::take(&mut self.items).into_iter().peekable();
@@ -101,14 +110,26 @@ impl Batch {
         });
     }
 
-    /// Makes a dead letter of the only copy.
-    pub fn refuse(&mut self, reason: String) {
-        debug_assert!(self.fates.len() <= 1);
-        if let Some(Item { mut stamped, .. }) = self.items.pop() {
-            stamped.stamp.reason = reason;
-            self.dead.push(stamped);
-            self.fates[0].1 = Fate::Handed;
-        }
+    /// Makes dead letters of the first copy, and of the items with its place. The other items stay in the lane.
+    pub fn refuse(&mut self, reason: &str) {
+        let first = self
+            .items
+            .first()
+            .filter(|item| item.number == self.fates[0].0);
+        let place = first.map(|item| item.place.clone());
+        let mut items = std::mem::take(&mut self.items).into_iter().peekable();
+        self.fates.retain_mut(|(number, fate)| {
+            let Some(mut item) = items.next_if(|item| item.number == *number) else {
+                return true;
+            };
+            let is_refused = Some(item.place) == place;
+            if is_refused {
+                item.stamped.stamp.reason = reason.into();
+                self.dead.push(item.stamped);
+                *fate = Fate::Handed;
+            }
+            is_refused
+        });
     }
 }
 

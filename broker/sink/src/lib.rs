@@ -17,14 +17,16 @@ mod pump;
 mod record;
 mod secrets;
 mod stand_ins;
+mod stored;
 mod supervisor;
 mod targets;
 mod template;
 
 pub use outages::Outages;
-pub use plan::{Plan, settings_of};
+pub use plan::Plan;
 pub use record::dead_letter;
 pub use secrets::Secrets;
 pub use stand_ins::StandIns;
+pub use stored::{settings_of, stored_form};
 pub use supervisor::run;
 pub use targets::Tested;

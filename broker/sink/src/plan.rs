@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotte_api::sinks::{HttpFormat, HttpTarget, KafkaValue, SinkOverflow, SinkSettings};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::sinks::{LaneId, Sink};
+use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{Overflow, QueueLimits};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -15,10 +15,13 @@ use tokio::time::Instant;
 
 use crate::batch::Item;
 use crate::course::Health;
-use crate::pool::{Loan, Pool};
+use crate::pool::{Loan, Pool, Sharing, Source};
 use crate::secrets::Secrets;
 use crate::targets::{self, Connection, Failure, Target, Tested, within};
 use crate::template::{Escape, Template, Variables};
+
+/// The lanes share a check of the files for this long, because it may parse all CAs of the system.
+pub(crate) const FILES_EVERY: Duration = Duration::from_secs(1);
 
 /// What all lanes of a sink on one node share.
 pub struct Plan {
@@ -27,9 +30,10 @@ pub struct Plan {
     /// Each attempt holds it. One that needs the target alone holds it for writing.
     pub(crate) turns: RwLock<()>,
     template: Option<Template>,
-    target: Arc<dyn Target>,
+    dialer: Dialer,
     pool: Arc<Pool>,
-    secrets: Secrets,
+    /// The last check of the files, and its time.
+    files: tokio::sync::Mutex<Option<(Result<(), String>, Instant)>>,
 }
 
 pub(crate) enum Encoded {
@@ -38,14 +42,12 @@ pub(crate) enum Encoded {
     LeftOut,
 }
 
-/// Fails if a newer version has written the settings.
-pub fn settings_of(sink: &Sink) -> Result<SinkSettings, String> {
-    let settings = serde_json::from_str(&sink.record.settings)
-        .map_err(|error| format!("this version cannot read the sink's settings: {error}"))?;
-    Ok(SinkSettings {
-        paused: sink.record.paused,
-        ..settings
-    })
+/// Opens connections. It reads the files again each time, so a new secret needs no reload.
+#[derive(Clone)]
+struct Dialer {
+    target: Arc<dyn Target>,
+    secrets: Secrets,
+    timeout: Duration,
 }
 
 impl Plan {
@@ -78,22 +80,27 @@ impl Plan {
             });
             template = body_template(http)?;
         }
-        let target = targets::of(&settings, Duration::from_millis(settings.timeout_ms.into()))?;
+        let timeout = Duration::from_millis(settings.timeout_ms.into());
+        let dialer = Dialer {
+            target: targets::of(&settings, timeout)?,
+            secrets,
+            timeout,
+        };
         Ok(Self {
-            pool: Pool::new(target.sharing()),
-            target,
+            pool: Pool::new(dialer.clone()),
+            dialer,
             settings,
             health: Mutex::default(),
             turns: RwLock::default(),
             template,
-            secrets,
+            files: tokio::sync::Mutex::default(),
         })
     }
 
     /// The feature level from which all nodes can run the sink.
     pub fn level(&self) -> FeatureLevel {
         let is_new = self.template.as_ref().is_some_and(|one| one.is_new);
-        if is_new || self.target.is_new() || self.target.has_templates() {
+        if is_new || self.dialer.target.is_new() || self.dialer.target.has_templates() {
             FeatureLevel::SINK_OPTIONS
         } else {
             FeatureLevel::SINKS
@@ -123,50 +130,61 @@ impl Plan {
 
     /// Checks that this node can use the files of the sink.
     pub fn check_files(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { self.load().await.map(drop).map_err(|failure| failure.why) })
+        Box::pin(async {
+            let mut last = self.files.lock().await;
+            if let Some((result, _)) = last.as_ref().filter(|(_, at)| at.elapsed() < FILES_EVERY) {
+                return result.clone();
+            }
+            let loaded = self.dialer.clone().load().await;
+            let result = loaded.map(drop).map_err(|failure| failure.why);
+            last.insert((result, Instant::now())).0.clone()
+        })
     }
 
     /// Connects and stores no record, within `limit` or the timeout of the sink.
     pub fn test(&self, limit: Duration) -> BoxFuture<'_, Result<Tested, String>> {
         Box::pin(async move {
-            let attempt = async { self.connect().await?.test().await };
+            let attempt = async { self.dialer.connect().await?.test().await };
             let tested = within(limit.min(self.timeout()), attempt).await;
             tested.map_err(|failure| failure.why)
         })
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        Duration::from_millis(self.settings.timeout_ms.into())
+        self.dialer.timeout
     }
 
     /// Waits for a connection. The timeout of a batch does not count that wait.
     pub(crate) async fn borrow(&self) -> Result<Loan, Failure> {
-        self.pool
-            .borrow(|| within(self.timeout(), self.connect()))
-            .await
+        self.pool.borrow().await
     }
 
     pub(crate) fn paused_until(&self) -> Option<Instant> {
-        self.target.paused_until().filter(|at| Instant::now() < *at)
+        self.dialer
+            .target
+            .paused_until()
+            .filter(|at| Instant::now() < *at)
     }
 
     /// Gives an item its bytes and its address. An error makes it a dead letter.
     pub(crate) fn encode(&self, item: &mut Item) -> Result<Encoded, String> {
         let payload = item.stamped.message.payload.clone();
-        let record =
-            (self.template.is_some() || self.target.has_templates()).then(|| item.stamped.record());
+        let record = (self.template.is_some() || self.dialer.target.has_templates())
+            .then(|| item.stamped.record());
         let variables = (record
             .as_ref()
             .map(|record| Variables::new(record, &payload)))
         .transpose()?;
-        let value = self.settings.kafka.as_ref().and_then(|kafka| kafka.value);
+        let (kafka, http) = (self.settings.kafka.as_ref(), self.settings.http.as_ref());
+        let is_raw = kafka.is_some_and(|kafka| kafka.value == Some(KafkaValue::Payload))
+            || http.is_some_and(|http| http.format == Some(HttpFormat::Payload));
         item.encoded =
             if let Some((template, variables)) = self.template.as_ref().zip(variables.as_ref()) {
                 match template.render(variables)? {
                     text if text.is_empty() => return Ok(Encoded::LeftOut),
                     text => text.into(),
                 }
-            } else if value == Some(KafkaValue::Payload) {
+            } else if is_raw {
                 payload.clone()
             } else {
                 let mut json = Vec::with_capacity(payload.len() * 3 / 2 + 256);
@@ -175,20 +193,28 @@ impl Plan {
                 json.into()
             };
         if let Some(variables) = &variables {
-            self.target.address(item, variables)?;
+            self.dialer.target.address(item, variables)?;
         }
         Ok(Encoded::Ready)
     }
+}
 
-    /// Reads the files again, so a new secret needs no reload.
-    async fn connect(&self) -> Result<Box<dyn Connection>, Failure> {
-        self.load().await?.await.map_err(Failure::away)
+impl Dialer {
+    async fn load(self) -> Result<targets::Connecting, Failure> {
+        let loaded = tokio::task::spawn_blocking(move || self.target.load(&self.secrets)).await;
+        loaded.map_err(Failure::away)?.map_err(Failure::away)
+    }
+}
+
+impl Source for Dialer {
+    fn sharing(&self) -> Sharing {
+        self.target.sharing()
     }
 
-    async fn load(&self) -> Result<targets::Connecting, Failure> {
-        let (target, secrets) = (Arc::clone(&self.target), self.secrets.clone());
-        let loaded = tokio::task::spawn_blocking(move || target.load(&secrets)).await;
-        loaded.map_err(Failure::away)?.map_err(Failure::away)
+    fn connect(&self) -> BoxFuture<'static, Result<Box<dyn Connection>, Failure>> {
+        let loading = self.clone().load();
+        let connect = async { loading.await?.await.map_err(Failure::away) };
+        Box::pin(within(self.timeout, connect))
     }
 }
 
@@ -207,6 +233,9 @@ fn body_template(http: &HttpTarget) -> Result<Option<Template>, String> {
         .to_ascii_lowercase();
     let kind = content_type.split(';').next().unwrap_or_default().trim();
     let escape = match http.format {
+        Some(HttpFormat::Payload) => {
+            return Err("`http.template` cannot change the format `payload`: use `object`".into());
+        }
         Some(HttpFormat::Lines) => Escape::Line,
         Some(HttpFormat::Object) if kind.ends_with("x-www-form-urlencoded") => Escape::Query,
         Some(HttpFormat::Object) if kind.ends_with("xml") || kind.ends_with("html") => {

@@ -4,21 +4,24 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::targets::{Connection, Failure};
 
-/// A connection of this age is replaced, to find new secrets, addresses and partitions.
+/// A connection of this age is replaced, to find new secrets and addresses.
 const AGE_MAX: Duration = Duration::from_secs(300);
 /// An idle connection is closed after this time. The last one stays longer.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 const LAST_IDLE_MAX: Duration = Duration::from_secs(60);
-/// After a connect has failed, or a connection was given up, the pool does not grow for this long. That is longer than the pause
-/// of a lane, so a node without any connection gets the free place.
+/// A place that a pool has given up stays free for this long. That is longer than the pause of a lane, so a node without any
+/// connection gets it.
 const HELD: Duration = Duration::from_secs(6);
 const GIVES_UP_EVERY: Duration = Duration::from_secs(30);
+/// A target that has refused a further connection is not asked for more within this time.
+const FULL_FOR: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_secs(1);
 
 /// How many connections a pool opens.
@@ -26,26 +29,42 @@ const TICK: Duration = Duration::from_secs(1);
 pub(crate) enum Sharing {
     /// One for each busy lane.
     Freely,
-    /// The same, but other nodes and sinks may wait for a place at the target. So the pool gives up one from time to time.
+    /// The same, but other nodes and sinks may wait for a place at the target. So the pool gives up one from time to time, and all
+    /// spare ones when the target is full.
     Scarce,
     AtMost(usize),
 }
 
+/// Where a pool gets its connections.
+pub(crate) trait Source: Send + Sync {
+    fn sharing(&self) -> Sharing;
+
+    /// It must have a timeout.
+    fn connect(&self) -> BoxFuture<'static, Result<Box<dyn Connection>, Failure>>;
+}
+
 pub(crate) struct Pool {
-    sharing: Sharing,
+    source: Box<dyn Source>,
     /// The lanes wait here in their order.
     line: tokio::sync::Mutex<()>,
     changed: Notify,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
     /// The one that was used last is at the end.
     idle: Vec<(Open, Instant)>,
-    /// The connections that lanes hold or are opening.
     lent: usize,
-    grows_from: Instant,
-    gives_up_at: Instant,
+    opening: usize,
+    /// The lanes that hold a connection, or wait for one.
+    lanes: usize,
+    /// The last connect that has failed while the pool had no connection, and the count of those.
+    failure: Option<Failure>,
+    failures: u64,
+    /// Limits for the number of connections, and when they end.
+    caps: Vec<(usize, Instant)>,
+    gives_up_at: Option<Instant>,
     has_sweeper: bool,
 }
 
@@ -60,77 +79,120 @@ pub(crate) struct Loan {
     place: Place,
 }
 
-/// Counts as lent until it is dropped.
-struct Place(Arc<Pool>);
+/// Counts a lane until it is dropped.
+struct Place {
+    pool: Arc<Pool>,
+    is_lent: bool,
+}
 
 impl Pool {
-    pub fn new(sharing: Sharing) -> Arc<Self> {
-        let now = Instant::now();
+    pub fn new(source: impl Source + 'static) -> Arc<Self> {
         Arc::new(Self {
-            sharing,
+            source: Box::new(source),
             line: tokio::sync::Mutex::default(),
             changed: Notify::new(),
-            state: Mutex::new(State {
-                idle: Vec::new(),
-                lent: 0,
-                grows_from: now,
-                gives_up_at: now + GIVES_UP_EVERY,
-                has_sweeper: false,
-            }),
+            state: Mutex::default(),
         })
     }
 
-    /// Fails only if `connect` has failed, and the pool has no other connection to wait for.
-    pub async fn borrow<F>(self: &Arc<Self>, connect: impl Fn() -> F) -> Result<Loan, Failure>
-    where
-        F: Future<Output = Result<Box<dyn Connection>, Failure>>,
-    {
-        loop {
-            let (place, idle) = self.wait_in_line().await;
-            if let Some(open) = idle {
-                return Ok(Loan { open, place });
-            }
-            let (since, connected) = (Instant::now(), connect().await);
+    /// Takes the first connection that is free, old or new. Fails only if a connect fails while the pool has none to wait for.
+    pub async fn borrow(self: &Arc<Self>) -> Result<Loan, Failure> {
+        let failures = {
             let mut state = self.state.lock();
-            let is_only = state.count() == 1;
-            state.grows_from = match connected {
-                Ok(_) if is_only => since,
-                Ok(_) => state.grows_from,
-                Err(_) => Instant::now() + HELD,
-            };
-            drop(state);
-            if connected.is_ok() || is_only {
-                let open = connected.map(|connection| Open { connection, since })?;
-                return Ok(Loan { open, place });
-            }
-        }
-    }
-
-    /// Gives an idle connection, or the right to open one.
-    async fn wait_in_line(self: &Arc<Self>) -> (Place, Option<Open>) {
+            state.lanes += 1;
+            state.failures
+        };
+        let mut place = Place {
+            pool: Arc::clone(self),
+            is_lent: false,
+        };
         let _first = self.line.lock().await;
         loop {
-            if let Some(idle) = self.take(Instant::now()) {
-                return (Place(Arc::clone(self)), idle);
+            if let Some(open) = self.take(failures)? {
+                place.is_lent = true;
+                return Ok(Loan { open, place });
             }
             let _ = timeout(TICK, self.changed.notified()).await;
         }
     }
 
-    fn take(&self, now: Instant) -> Option<Option<Open>> {
+    /// Without an idle connection, the pool grows, at most to twice its size at once.
+    fn take(self: &Arc<Self>, failures: u64) -> Result<Option<Open>, Failure> {
         let mut state = self.state.lock();
-        state.sweep(now);
-        let idle = state.idle.pop().map(|(open, _)| open);
-        let is_full = matches!(self.sharing, Sharing::AtMost(max) if state.lent >= max);
-        let is_free = idle.is_some() || state.lent == 0 || !is_full && now >= state.grows_from;
-        state.lent += usize::from(is_free);
-        is_free.then_some(idle)
+        let max = self.sweep(&mut state).min(state.lanes);
+        if let Some((open, _)) = state.idle.pop() {
+            state.lent += 1;
+            return Ok(Some(open));
+        }
+        if let Some(failure) = state.failure.as_ref().filter(|_| state.failures > failures) {
+            return Err(failure.clone());
+        }
+        while state.opening < state.lent.max(1) && state.lent + state.opening < max {
+            state.opening += 1;
+            let (pool, connect) = (Arc::downgrade(self), self.source.connect());
+            tokio::spawn(async move {
+                let connected = connect.await;
+                pool.upgrade().map(|pool| pool.handle_connect(connected))
+            });
+        }
+        Ok(None)
+    }
+
+    fn handle_connect(self: &Arc<Self>, connected: Result<Box<dyn Connection>, Failure>) {
+        let (mut state, since) = (self.state.lock(), Instant::now());
+        let count = state.count();
+        state.opening -= 1;
+        if count == 0 {
+            state.caps.clear();
+        }
+        match connected {
+            Ok(connection) => {
+                state.failure = None;
+                self.keep(&mut state, Open { connection, since });
+            }
+            Err(failure) if count == 0 => {
+                (state.failure, state.failures) = (Some(failure), state.failures + 1);
+            }
+            Err(_) if self.source.sharing() == Sharing::Scarce => {
+                (state.caps).extend([(1, since + HELD), (count, since + FULL_FOR)]);
+            }
+            Err(_) => state.caps.push((count, since + HELD)),
+        }
+        self.changed.notify_one();
+    }
+
+    fn keep(self: &Arc<Self>, state: &mut State, open: Open) {
+        state.idle.push((open, Instant::now()));
+        self.sweep(state);
+        if !std::mem::replace(&mut state.has_sweeper, true) {
+            tokio::spawn(Self::sweep_while_idle(Arc::downgrade(self)));
+        }
+    }
+
+    /// Closes the idle connections that must go. Returns how many the pool may have.
+    fn sweep(&self, state: &mut State) -> usize {
+        let (now, mut count) = (Instant::now(), state.count());
+        state.caps.retain(|(_, until)| now < *until);
+        let max = match self.source.sharing() {
+            Sharing::AtMost(max) => max,
+            Sharing::Freely | Sharing::Scarce => usize::MAX,
+        };
+        let max = state.caps.iter().fold(max, |max, (cap, _)| max.min(*cap));
+        state.idle.retain(|(open, idle_since)| {
+            let idle_max = if count > 1 { IDLE_MAX } else { LAST_IDLE_MAX };
+            let stays = count <= max
+                && open.connection.is_open()
+                && now < (open.since + AGE_MAX).min(*idle_since + idle_max);
+            count -= usize::from(!stays);
+            stays
+        });
+        max
     }
 
     async fn sweep_while_idle(pool: Weak<Self>) {
         let sweep = |pool: Arc<Self>| {
             let mut state = pool.state.lock();
-            state.sweep(Instant::now());
+            pool.sweep(&mut state);
             state.has_sweeper = !state.idle.is_empty();
             state.has_sweeper
         };
@@ -144,17 +206,6 @@ impl State {
     fn count(&self) -> usize {
         self.idle.len() + self.lent
     }
-
-    fn sweep(&mut self, now: Instant) {
-        let mut count = self.count();
-        self.idle.retain(|(open, idle_since)| {
-            let idle_max = if count > 1 { IDLE_MAX } else { LAST_IDLE_MAX };
-            let stays = open.connection.is_open()
-                && now < (open.since + AGE_MAX).min(*idle_since + idle_max);
-            count -= usize::from(!stays);
-            stays
-        });
-    }
 }
 
 impl Loan {
@@ -163,32 +214,33 @@ impl Loan {
     }
 
     pub fn give_back(self) {
-        let (pool, now) = (&self.place.0, Instant::now());
-        let mut state = pool.state.lock();
-        if !self.open.connection.is_open() {
-            return;
+        let (Self { open, mut place }, now) = (self, Instant::now());
+        let mut state = place.pool.state.lock();
+        let count = state.count();
+        (state.lent, place.is_lent) = (state.lent - 1, false);
+        if place.pool.source.sharing() == Sharing::Scarce
+            && count > 1
+            && now >= *state.gives_up_at.get_or_insert(now + GIVES_UP_EVERY)
+        {
+            state.gives_up_at = None;
+            state.caps.push((count - 1, now + HELD));
         }
-        if pool.sharing == Sharing::Scarce && state.count() > 1 && now >= state.gives_up_at {
-            (state.grows_from, state.gives_up_at) = (now + HELD, now + GIVES_UP_EVERY);
-            return;
-        }
-        state.idle.push((self.open, now));
-        if !std::mem::replace(&mut state.has_sweeper, true) {
-            tokio::spawn(Pool::sweep_while_idle(Arc::downgrade(pool)));
-        }
+        place.pool.keep(&mut state, open);
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.0.state.lock().lent -= 1;
-        self.0.changed.notify_one();
+        let mut state = self.pool.state.lock();
+        state.lanes -= 1;
+        state.lent -= usize::from(self.is_lent);
+        self.pool.changed.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::future::{BoxFuture, join_all};
+    use futures::future::join_all;
     use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
     use super::*;
@@ -217,19 +269,42 @@ mod tests {
         }
     }
 
-    /// Runs eight busy lanes against a server with these seats. Returns the longest wait of a lane.
-    async fn work(pool: &Arc<Pool>, seats: &Arc<Semaphore>, from_s: u64) -> Duration {
-        let connect = || async {
-            let permit = Arc::clone(seats)
-                .try_acquire_owned()
-                .map_err(Failure::away)?;
-            Ok(Box::new(Seat { _permit: permit }) as _)
-        };
+    struct Server {
+        sharing: Sharing,
+        seats: Arc<Semaphore>,
+        /// When it is full, it lets a client wait this long before it refuses.
+        silence: Duration,
+    }
+
+    impl Source for Server {
+        fn sharing(&self) -> Sharing {
+            self.sharing
+        }
+
+        fn connect(&self) -> BoxFuture<'static, Result<Box<dyn Connection>, Failure>> {
+            let seat = timeout(self.silence, Arc::clone(&self.seats).acquire_owned());
+            Box::pin(async {
+                let permit = seat.await.map_err(Failure::away)?.map_err(Failure::away)?;
+                Ok(Box::new(Seat { _permit: permit }) as _)
+            })
+        }
+    }
+
+    fn pool(sharing: Sharing, seats: &Arc<Semaphore>, silence_s: u64) -> Arc<Pool> {
+        Pool::new(Server {
+            sharing,
+            seats: Arc::clone(seats),
+            silence: Duration::from_secs(silence_s),
+        })
+    }
+
+    /// Runs eight busy lanes. Returns the longest wait of a lane.
+    async fn work(pool: &Arc<Pool>, from_s: u64) -> Duration {
         let lane = |_| async {
             sleep(Duration::from_secs(from_s)).await;
             let (began, mut served, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
             while began.elapsed() < Duration::from_secs(200) {
-                let loan = pool.borrow(connect).await;
+                let loan = pool.borrow().await;
                 longest = longest.max(served.elapsed());
                 let Ok(loan) = loan else {
                     sleep(Duration::from_secs(5)).await;
@@ -246,24 +321,47 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lanes_take_turns_at_one_connection() {
-        let longest = work(&Pool::new(Sharing::Scarce), &Arc::new(Semaphore::new(1)), 0).await;
-        assert!(longest < Duration::from_secs(2), "{longest:?}");
+    async fn lanes_take_turns_at_one_connection_whether_the_server_refuses_more_or_is_silent() {
+        for silence_s in [0, 30] {
+            let pool = pool(Sharing::Scarce, &Arc::new(Semaphore::new(1)), silence_s);
+            let longest = work(&pool, 0).await;
+            assert!(longest < Duration::from_secs(1), "{longest:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_lane_learns_of_a_silent_server_within_one_timeout() {
+        let pool = &pool(Sharing::Scarce, &Arc::new(Semaphore::new(0)), 30);
+        let lane = |number: u64| async move {
+            sleep(Duration::from_secs(10 * number)).await;
+            let answer = timeout(Duration::from_secs(31), pool.borrow()).await;
+            assert!(matches!(answer, Ok(Err(_))));
+        };
+        join_all((0..8).map(lane)).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_sink_makes_room_for_one_without_a_connection() {
         let seats = Arc::new(Semaphore::new(8));
-        let pools = [Pool::new(Sharing::Scarce), Pool::new(Sharing::Scarce)];
-        let (first, second) = tokio::join!(work(&pools[0], &seats, 0), work(&pools[1], &seats, 1));
-        assert!(first < Duration::from_secs(2), "{first:?}");
+        let pools = [(); 2].map(|()| pool(Sharing::Scarce, &seats, 0));
+        let (first, second) = tokio::join!(work(&pools[0], 0), work(&pools[1], 1));
+        assert!(first < Duration::from_secs(1), "{first:?}");
         assert!(second < GIVES_UP_EVERY + HELD, "{second:?}");
     }
 
     #[tokio::test(start_paused = true)]
+    async fn nine_pools_soon_share_nine_connections() {
+        let seats = Arc::new(Semaphore::new(9));
+        let pools = [(); 9].map(|()| pool(Sharing::Scarce, &seats, 0));
+        let waits = join_all(pools.iter().zip(0..).map(|(pool, at)| work(pool, at / 3))).await;
+        assert!(waits.iter().all(|wait| *wait < 2 * HELD), "{waits:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn idle_connections_are_closed() {
-        let (pool, seats) = (Pool::new(Sharing::AtMost(3)), Arc::new(Semaphore::new(8)));
-        work(&pool, &seats, 0).await;
+        let seats = Arc::new(Semaphore::new(8));
+        let pool = pool(Sharing::AtMost(3), &seats, 0);
+        work(&pool, 0).await;
         for (wait, open) in [(Duration::ZERO, 3), (IDLE_MAX, 1), (LAST_IDLE_MAX, 0)] {
             sleep(wait + TICK).await;
             assert_eq!(8 - seats.available_permits(), open);

@@ -4,7 +4,7 @@
 //! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::batch::{Batch, Item, Progress};
 use crate::course::{Answer, Attempt, Course, Next, with_jitter};
 use crate::outages::{Outages, Suspect};
-use crate::plan::Plan;
+use crate::plan::{FILES_EVERY, Plan};
 use crate::pool::Loan;
 use crate::record::Stamped;
 use crate::stand_ins::{LEASE, StandIns};
@@ -40,7 +40,6 @@ const GRACE: Duration = Duration::from_secs(2);
 const REQUESTS_WITHIN: Duration = Duration::from_secs(1);
 /// A longer pause for a quota shows in the state of the sink.
 const QUIET_PAUSE_MAX: Duration = Duration::from_secs(5);
-const FILES_EVERY: Duration = Duration::from_secs(1);
 /// How often a lane looks whether the dead letters have room. It waits this long again for each MiB of its letter.
 const ROOM_EVERY: Duration = Duration::from_secs(1);
 
@@ -67,6 +66,8 @@ struct Pump<'a> {
     ahead: BTreeMap<u64, Fate>,
     /// Why the first message has last failed.
     why: String,
+    /// See [`Failure::is_of_place`].
+    is_of_place: bool,
     suspect: Option<Suspect>,
     /// The outcomes that are not proposed yet, and when they are due.
     settled: Vec<SettledRun>,
@@ -121,6 +122,7 @@ impl Assignment {
             next: 0,
             ahead: BTreeMap::new(),
             why: String::new(),
+            is_of_place: false,
             suspect: None,
             settled: Vec::new(),
             settle_at: None,
@@ -267,7 +269,9 @@ impl<'a> Pump<'a> {
                 .into()
             || view.bytes >= u64::from(settings.batch_max_bytes).min(view.limits.bytes / 4);
         let left_ms = u64::from(settings.batch_wait_ms).saturating_sub(view.unclaimed_lag_ms);
-        (count > 0).then(|| Duration::from_millis(if is_full { 0 } else { left_ms }))
+        let rest = (self.course.rests_until()).map(|at| Instant::from_std(at) - Instant::now());
+        let wait = Duration::from_millis(left_ms).max(rest.unwrap_or_default());
+        (count > 0).then_some(if is_full { Duration::ZERO } else { wait })
     }
 
     /// Makes one attempt with the next claimed messages, and does what follows from its answer.
@@ -278,9 +282,8 @@ impl<'a> Pump<'a> {
             .as_ref()
             .is_some_and(|one| one.skip.is_cancelled())
         {
-            return self
-                .bury_first(format!("an operator has skipped it: {}", self.why))
-                .await;
+            let reason = format!("an operator has skipped it: {}", self.why);
+            return self.bury_first(&reason, 1).await;
         }
         let bytes_max = self.plan.settings.batch_max_bytes.into();
         let mut next = self
@@ -304,7 +307,14 @@ impl<'a> Pump<'a> {
                     self.claim_witnesses().await?;
                 }
             }
-            Next::Bury => self.bury_first(self.why.clone()).await?,
+            Next::Bury => {
+                let count = if self.is_of_place {
+                    WITNESSES_MAX as usize
+                } else {
+                    1
+                };
+                self.bury_first(&self.why.clone(), count).await?;
+            }
             Next::Batch | Next::Witness => {}
         }
         Ok(())
@@ -329,7 +339,7 @@ impl<'a> Pump<'a> {
         let all = Vec::from_iter(batch.fates.iter().map(|(number, _)| *number));
         if batch.items.is_empty() {
             let now = Instant::now();
-            let next = self.tell(&all, now..now, Answer::Empty);
+            let next = self.tell(&all, 0..=0, now..now, Answer::Empty);
             return self.finish(batch).await.map(|()| next);
         }
         let (began, result) = self.send(&mut batch.items).await;
@@ -339,31 +349,39 @@ impl<'a> Pump<'a> {
             && batch.numbers(Progress::Waiting).len().max(failed.len()) == count
         {
             if all[0] == self.next {
-                self.why.clone_from(&failure.why);
+                (self.why, self.is_of_place) = (failure.why.clone(), failure.is_of_place);
             }
-            return Ok(self.tell(&all, began..ended, failure.answer));
+            return Ok(self.tell(&all, batch.times_ms(|_| true), began..ended, failure.answer));
         }
         // The attempt has had several requests, or none has failed. Only the items of the one that has failed are under suspicion.
         let has_first = batch.items[0].progress == Progress::Stored;
+        let [stored_ms, failed_ms] = [Progress::Stored, Progress::Sent]
+            .map(|progress| batch.times_ms(|item| item.progress == progress));
         batch.keep_stored();
         let done = Vec::from_iter(batch.fates.iter().map(|(number, _)| *number));
         let mut next = Next::Batch;
         if has_first {
-            next = self.tell(&done, began..ended, Answer::Taken);
+            next = self.tell(&done, stored_ms, began..ended, Answer::Taken);
         }
         self.finish(batch).await?;
         if let Err(failure) = result {
-            self.why = failure.why;
+            (self.why, self.is_of_place) = (failure.why, failure.is_of_place);
             next = match failed[..] {
                 [] => Next::Pause(self.course.pause()),
-                _ => self.tell(&failed, began..ended, failure.answer),
+                _ => self.tell(&failed, failed_ms, began..ended, failure.answer),
             };
         }
         Ok(next)
     }
 
     /// Gives the course the answer for these messages.
-    fn tell(&mut self, numbers: &[u64], time: Range<Instant>, answer: Answer) -> Next {
+    fn tell(
+        &mut self,
+        numbers: &[u64],
+        times_ms: RangeInclusive<u64>,
+        time: Range<Instant>,
+        answer: Answer,
+    ) -> Next {
         let (Some(first), Some(last)) = (numbers.first(), numbers.last()) else {
             return Next::Batch;
         };
@@ -372,6 +390,7 @@ impl<'a> Pump<'a> {
             is_lane_full: view.flatten().is_some_and(|view| is_nearly_full(&view)),
             numbers: *first..=*last,
             count: numbers.len(),
+            times_ms,
             began: time.start.into_std(),
             ended: time.end.into_std(),
             answer,
@@ -444,9 +463,19 @@ impl<'a> Pump<'a> {
         copies.into_iter().find(|copy| copy.sequence == chosen)
     }
 
-    async fn bury_first(&mut self, reason: String) -> Result<(), Refused> {
+    /// Makes dead letters of the first message, and of those with its place among the first `count`.
+    async fn bury_first(&mut self, reason: &str, count: usize) -> Result<(), Refused> {
         self.suspect = None;
-        let first = self.waiting(1, 0, self.next + 1);
+        let claimed_end = self
+            .assignment
+            .lane
+            .view()
+            .map_or(0, |view| view.claimed_end);
+        let first = self.waiting(
+            count,
+            self.plan.settings.batch_max_bytes.into(),
+            claimed_end,
+        );
         let Some(mut batch) = self.batch_of(&first) else {
             return Ok(());
         };

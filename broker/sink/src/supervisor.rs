@@ -13,10 +13,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use crate::outages::Outages;
-use crate::plan::{Plan, settings_of};
+use crate::plan::Plan;
 use crate::pump::Assignment;
 use crate::secrets::Secrets;
 use crate::stand_ins::StandIns;
+use crate::stored::settings_of;
 
 /// The threads of the pumps, so that encoding and TLS never delay consensus. They start with the first pump.
 struct Threads(Option<Runtime>);

@@ -75,9 +75,9 @@ pub(crate) struct Variables<'a> {
 
 struct Bounded(Vec<u8>);
 
-/// Tells a template from a plain URL or name.
+/// Tells a template from a plain URL or name. `{%22` begins JSON in a query.
 pub(crate) fn is_template(text: &str) -> bool {
-    text.contains("{{") || text.contains("{%")
+    text.contains("{{") || text.contains("{%") && text.contains("%}")
 }
 
 impl Template {
@@ -121,11 +121,14 @@ impl Template {
 
         environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
         environment.set_formatter(move |out, _, value| Ok(out.write_str(&escape.apply(value)?)?));
-        let is_new = used.contains("timestamp_us")
-            || text
-                .split('|')
-                .skip(1)
-                .any(|rest| rest.trim_start().starts_with("number"));
+        let names_filter = |(at, _)| {
+            let before = text[..at].trim_end_matches([' ', '\n', '\t', '"', '\'']);
+            ["|", "filter", "map("]
+                .iter()
+                .any(|end| before.ends_with(end))
+        };
+        let is_new =
+            used.contains("timestamp_us") || text.match_indices("number").any(names_filter);
         Ok(Self {
             environment,
             setting,

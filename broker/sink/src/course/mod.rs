@@ -5,11 +5,13 @@
 //! 1. A batch that keeps failing is split, until one message fails *alone*.
 //! 2. That message becomes a dead letter if the target then takes another one, and it still fails.
 //! 3. That *evidence* may come from any lane of the node. If none has it, the lane sends a later message ahead, as a *witness*.
+//! 4. A target that also fails for good batches gets more patience, measured by how long those have waited.
 //!
 //! So a target that refuses everything makes no dead letters, and one bad message does not block its lane.
 
 mod health;
 mod pace;
+mod rest;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -22,6 +24,7 @@ use std::time::{Duration, Instant};
 pub(crate) use health::Health;
 use health::{Success, is_recent};
 use pace::Pace;
+use rest::Rest;
 use rules::Rule;
 
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -31,10 +34,18 @@ const JITTER_MAX: Duration = Duration::from_millis(500);
 const ALIVE_PAUSE_MAX: Duration = Duration::from_millis(600);
 /// Two attempts are close if such a pause lies between them, with its jitter.
 const CLOSE: Duration = Duration::from_millis(950);
+/// The wait of a flake counts up to this time if lanes compete for requests. Otherwise a long one was an outage, which says nothing
+/// about the next batches.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const OUTAGE_COUNTS: Duration = Duration::from_secs(1);
 /// An outage may end just before a witness, which then passes good messages. So witnesses of the same publisher may take only this
 /// part of the time since the first message failed, and this much more if they begin at once. Lanes that fail together share both.
 const PASSING_PART: u32 = 100;
 const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
+/// But a target may take long to fail. So the first such witness goes at the latest this many pauses after its rule allows it.
+const PASSING_AFTER: u32 = 4;
+/// A witness is taken just before the next attempt, so it is evidence for this many failures, however long they take.
+const WITNESS_COVERS: u32 = 30;
 
 /// The end of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +53,7 @@ pub(crate) enum Answer {
     Taken,
     /// The batch needed no request, for example because its messages have expired.
     Empty,
-    /// No target of this kind takes such a batch.
+    /// No further evidence is needed, for example because no target of this kind takes such a batch.
     Unsendable,
     /// The target says that the content is the cause.
     Refused,
@@ -61,6 +72,8 @@ pub(crate) struct Attempt {
     /// The numbers of the first and the last message. Witnesses leave gaps, so `count` may be less.
     pub numbers: RangeInclusive<u64>,
     pub count: usize,
+    /// The times of the first and the newest message.
+    pub times_ms: RangeInclusive<u64>,
     pub began: Instant,
     pub ended: Instant,
     pub answer: Answer,
@@ -84,12 +97,14 @@ pub(crate) enum Next {
 #[derive(Debug)]
 pub(crate) struct Course {
     pace: Pace,
+    rest: Rest,
     /// The lane of dead letters needs no evidence, because a letter that fails only goes to its end.
     holds_dead_letters: bool,
     head: Head,
     /// The latest success that counts for this lane.
     success: Option<Success>,
     flaked_at: Option<Instant>,
+    is_last_a_flake: bool,
     /// The last message of the batch that is being searched, and when that batch failed.
     search: Option<(u64, Instant)>,
     /// The witnesses that have failed, and when. The claim of the lane bounds them.
@@ -112,12 +127,21 @@ struct Head {
     is_target_alive: bool,
     /// The size of the smallest batch that has failed, and the answer to the latest.
     failure: Option<(usize, Answer)>,
-    /// When that one began and ended.
+    /// When the first one ended.
+    failing_since: Option<Instant>,
+    /// When the latest one began and ended.
     failed_at: Option<(Instant, Instant)>,
+    /// The size of the latest one, and when the target has first taken another batch between two failures of that size.
+    failed_count: usize,
+    overtaken_at: Option<Instant>,
+    /// A search has begun with one of them.
+    has_split: bool,
     /// When the message has first failed alone, and how often it was then repeated at once.
     alone_since: Option<Instant>,
     repeats: u32,
     strikes: u32,
+    /// The last witness is evidence up to this strike.
+    covered_strikes: u32,
     /// How many more witnesses may go before the next pause.
     witnesses: u32,
     /// One of its own publisher has gone since its last attempt.
@@ -132,10 +156,12 @@ impl Course {
     pub fn new(size_max: usize, timeout: Duration) -> Self {
         Self {
             pace: Pace::new(size_max, timeout),
+            rest: Rest::default(),
             holds_dead_letters: false,
             head: Head::default(),
             success: None,
             flaked_at: None,
+            is_last_a_flake: false,
             search: None,
             failed_witnesses: BTreeMap::new(),
             witness: None,
@@ -168,6 +194,11 @@ impl Course {
     /// Tells whether its last failure was a refusal.
     pub fn is_refused(&self) -> bool {
         matches!(self.head.failure, Some((_, Answer::Refused)))
+    }
+
+    /// Until then, the lane should wait for a full batch.
+    pub fn rests_until(&self) -> Option<Instant> {
+        self.rest.until
     }
 
     /// Only what the target has taken before an attempt is evidence. A later success may mean that an outage has ended.
@@ -263,27 +294,47 @@ impl Course {
     }
 
     fn handle_taken(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
-        let failure = std::mem::take(&mut self.head).failure;
+        let head = std::mem::take(&mut self.head);
         let is_flake = |(count, answer): &(usize, Answer)| {
             attempt.count >= *count || matches!(answer, Answer::Throttled(_))
         };
-        match (attempt.answer, failure.filter(is_flake)) {
+        match (attempt.answer, head.failure.filter(is_flake)) {
             (Answer::Empty, _) => {}
-            (_, None) => self.note_success(attempt, health),
-            (_, Some((_, answer))) => self.note_flake(answer, attempt.ended, health),
+            (_, None) => {
+                self.is_last_a_flake = false;
+                self.rest.handle_no_wait(attempt.ended);
+                self.note_success(attempt, health);
+            }
+            (_, Some((_, answer))) => self.note_flake(&head, answer, attempt, health),
         }
         self.pace.handle_taken(attempt.count, attempt.took());
         Next::Batch
     }
 
-    fn note_success(&mut self, &Attempt { began, ended, .. }: &Attempt, health: &mut Health) {
-        self.success = Some(Success { began, ended });
-        health.handle_taken(self.success, ended);
+    fn note_success(&mut self, attempt: &Attempt, health: &mut Health) {
+        self.success = Some(Success {
+            began: attempt.began,
+            ended: attempt.ended,
+            newest_ms: *attempt.times_ms.end(),
+        });
+        health.handle_taken(self.success, attempt.ended);
     }
 
-    fn note_flake(&mut self, answer: Answer, now: Instant, health: &mut Health) {
-        health.handle_taken(None, now);
-        if is_recent(self.flaked_at.replace(now), now) {
+    /// The first flake of a lane may be the end of an outage.
+    fn note_flake(&mut self, head: &Head, answer: Answer, attempt: &Attempt, health: &mut Health) {
+        let now = attempt.ended;
+        let wait_from = |at: Option<Instant>| at.map(|at| (attempt.began - at).min(WAIT_MAX));
+        let competed = match std::mem::replace(&mut self.is_last_a_flake, true) {
+            true => wait_from(head.failing_since),
+            false => wait_from(head.overtaken_at),
+        };
+        let competed = competed.filter(|_| attempt.count >= head.failed_count);
+        let waited = wait_from(head.failing_since).min(Some(OUTAGE_COUNTS));
+        health.handle_flake(waited.max(competed).unwrap_or_default(), now);
+        if let Some(competed) = competed {
+            self.rest.handle_wait(competed, now);
+        }
+        if is_recent(self.flaked_at.replace(now), now) || head.overtaken_at.is_some() {
             health.flaked_at = Some(now);
             if answer == Answer::Refused {
                 health.misjudged_at = Some(now);
@@ -300,20 +351,23 @@ impl Course {
             self.search = Some((*attempt.numbers.end(), attempt.ended));
             health.handle_failed();
         }
-        let least = self
-            .head
-            .failure
-            .map_or(count, |(least, _)| least.min(count));
-        self.head.failure = Some((least, answer));
-        self.head.failed_at = Some((attempt.began, attempt.ended));
+        self.head.note_failure(attempt, health);
         if answer == Answer::TimedOut && count > 1 {
             self.pace.handle_timeout(count);
             return Next::Pause(self.pause());
         }
         let rule = Rule::of(answer, health, self.head.alone_since, attempt.ended);
-        if self.head.pauses < rule.split_from && !self.pace.is_searching() {
+        let is_short = |since: Instant| attempt.ended - since < rule.patience;
+        let must_wait = self.head.failing_since.is_some_and(is_short);
+        // The target may have shown only now that good batches wait this long.
+        if must_wait && std::mem::take(&mut self.head.has_split) {
+            (self.head.alone_since, self.head.strikes) = (None, 0);
+            self.pace.handle_flake();
+        }
+        if (must_wait || self.head.pauses < rule.split_from) && !self.pace.is_searching() {
             return self.pause_for(answer);
         }
+        self.head.has_split |= !self.pace.is_searching();
         self.pace.split(count);
         if count == 1 {
             let as_witness = self.failed_witnesses.get(&self.head.number).copied();
@@ -336,13 +390,18 @@ impl Course {
         attempt: &Attempt,
         health: &mut Health,
     ) -> Next {
-        let is_fresh = |at: Instant| attempt.began.duration_since(at) <= rule.evidence_within;
+        // A target may refuse everything from some time on, like a table whose next partition is missing.
+        let counts = |success: Success| {
+            attempt.began.duration_since(success.ended) <= rule.evidence_within
+                && success.newest_ms >= *attempt.times_ms.start()
+        };
         let needs_none = self.holds_dead_letters
             || attempt.answer == Answer::Unsendable
             || attempt.answer == Answer::Refused && attempt.is_lane_full;
-        if needs_none || self.evidence(since).is_some_and(is_fresh) {
+        let is_covered = self.head.strikes < self.head.covered_strikes;
+        if needs_none || is_covered || self.evidence(since).is_some_and(counts) {
             self.head.strikes += 1;
-            if self.head.strikes < rule.strikes {
+            if self.head.strikes < rule.strikes || attempt.ended - since < rule.patience {
                 return if rule.pause.is_zero() {
                     Next::Batch
                 } else {
@@ -355,10 +414,6 @@ impl Course {
             return Next::Bury;
         }
         let head = &mut self.head;
-        // The strikes of several outages must not add up. But any evidence is old after a timeout.
-        if attempt.answer != Answer::TimedOut {
-            head.strikes = 0;
-        }
         if head.repeats < rule.repeats {
             head.repeats += 1;
             return Next::Batch;
@@ -370,22 +425,23 @@ impl Course {
         );
         head.passing_max = match rule.passing_from {
             0 => (part + PASSING_AT_ONCE) / lanes + head.took,
+            from if head.pauses >= from + PASSING_AFTER => (part / lanes).max(head.took * 3 / 2),
             from if head.pauses >= from => part / lanes,
             _ => Duration::ZERO,
         };
         Next::Witness
     }
 
-    /// When the target has taken a batch that was sent after `since`. An earlier one may have passed just before an outage.
-    fn evidence(&self, since: Instant) -> Option<Instant> {
-        let success = self.success.filter(|success| success.began >= since);
-        success.map(|success| success.ended)
+    /// A batch that was sent after `since`, and taken. An earlier one may have passed just before an outage.
+    fn evidence(&self, since: Instant) -> Option<Success> {
+        self.success.filter(|success| success.began >= since)
     }
 
     fn handle_witness(&mut self, passes: Passes, attempt: &Attempt, health: &mut Health) -> Next {
         match attempt.answer {
             Answer::Taken => {
                 self.note_success(attempt, health);
+                self.head.covered_strikes = self.head.strikes + WITNESS_COVERS;
                 return Next::Batch;
             }
             Answer::Empty => return Next::Witness,
@@ -406,10 +462,30 @@ impl Course {
     }
 
     fn pause_for(&mut self, answer: Answer) -> Next {
-        Next::Pause(match answer {
-            Answer::Throttled(asked) => self.pause().max(asked),
-            _ => self.pause(),
-        })
+        Next::Pause(self.pause().max(answer.asked_pause()))
+    }
+}
+
+impl Head {
+    fn note_failure(&mut self, attempt: &Attempt, health: &Health) {
+        let before = self.failed_at.replace((attempt.began, attempt.ended));
+        let least = self.failure.map_or(usize::MAX, |(least, _)| least);
+        if attempt.count < std::mem::replace(&mut self.failed_count, attempt.count) {
+            self.overtaken_at = None;
+        } else if before.is_some_and(|(_, ended)| health.has_taken(ended..attempt.began)) {
+            self.overtaken_at.get_or_insert(attempt.began);
+        }
+        self.failing_since.get_or_insert(attempt.ended);
+        self.failure = Some((least.min(attempt.count), attempt.answer));
+    }
+}
+
+impl Answer {
+    fn asked_pause(self) -> Duration {
+        match self {
+            Self::Throttled(pause) => pause,
+            _ => Duration::ZERO,
+        }
     }
 }
 

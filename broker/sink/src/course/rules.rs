@@ -18,8 +18,10 @@ pub(super) struct Rule {
     /// The message becomes a dead letter when it has failed this often with evidence. `pause` lies between those attempts.
     pub strikes: u32,
     pub pause: Duration,
-    /// Older evidence does not count.
+    /// Older evidence of other lanes does not count.
     pub evidence_within: Duration,
+    /// A batch fails for at least this long before it is split, and a message before it becomes a dead letter.
+    pub patience: Duration,
 }
 
 /// The target says that the content is the cause.
@@ -31,6 +33,7 @@ const REFUSED: Rule = Rule {
     strikes: 1,
     pause: Duration::ZERO,
     evidence_within: Duration::MAX,
+    patience: Duration::ZERO,
 };
 /// Such a failure has just made a dead letter.
 const FAMILIAR: Rule = Rule {
@@ -47,6 +50,7 @@ const UNEXPLAINED: Rule = Rule {
     strikes: 8,
     pause: Duration::from_millis(500),
     evidence_within: Duration::from_secs(5),
+    patience: Duration::ZERO,
 };
 const HANGING: Rule = Rule {
     split_from: 0,
@@ -61,6 +65,13 @@ const FLAKY: Rule = Rule {
     pause: Duration::from_millis(250),
     ..UNEXPLAINED
 };
+/// Both, if all flakes have been short. A device whose messages are all bad must not hold up its lane.
+const FAMILIAR_AND_FLAKY: Rule = Rule {
+    split_from: 1,
+    strikes: 10,
+    ..FAMILIAR
+};
+const SHORT_FLAKE_MAX: Duration = Duration::from_millis(500);
 /// It proves nothing against a message. The batch is still split at last, so that an operator can skip one.
 const THROTTLED: Rule = Rule {
     split_from: 30,
@@ -72,13 +83,24 @@ const THROTTLED: Rule = Rule {
 impl Rule {
     /// A flake counts for as long as the same message fails, because its lane can have no further one.
     pub fn of(answer: Answer, health: &Health, alone_since: Option<Instant>, now: Instant) -> Self {
-        match answer {
-            Answer::Unsendable => REFUSED,
-            Answer::Refused if !is_recent(health.misjudged_at, now) => REFUSED,
-            Answer::Throttled(_) => THROTTLED,
-            _ if is_recent(health.flaked_at, alone_since.unwrap_or(now)) => FLAKY,
-            Answer::TimedOut => HANGING,
-            _ if is_recent(health.buried_at, now) => FAMILIAR,
+        let flake = health.longest_flake(alone_since.unwrap_or(now));
+        let is_familiar = answer != Answer::TimedOut && is_recent(health.buried_at, now);
+        // A good batch may wait longer than all before it.
+        let patience = flake.unwrap_or_default() * 4;
+        match (answer, flake) {
+            (Answer::Unsendable, _) => REFUSED,
+            (Answer::Refused, _) if !is_recent(health.misjudged_at, now) => REFUSED,
+            (Answer::Throttled(_), _) => Self {
+                patience,
+                ..THROTTLED
+            },
+            (_, Some(flake)) if is_familiar && flake <= SHORT_FLAKE_MAX => Self {
+                pause: flake / 6,
+                ..FAMILIAR_AND_FLAKY
+            },
+            (_, Some(_)) => Self { patience, ..FLAKY },
+            (Answer::TimedOut, None) => HANGING,
+            _ if is_familiar => FAMILIAR,
             _ => UNEXPLAINED,
         }
     }

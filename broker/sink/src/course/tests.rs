@@ -34,6 +34,7 @@ fn choking(answer: Answer, is_bad: impl Fn(Record) -> bool) -> impl FarEnd {
 
 #[derive(Clone, Copy)]
 struct Load {
+    nodes: usize,
     lanes: usize,
     /// For each lane.
     publishers: u64,
@@ -44,6 +45,7 @@ struct Load {
 impl Load {
     fn backlog(records: u64) -> Self {
         Self {
+            nodes: 1,
             lanes: 1,
             publishers: 1,
             records,
@@ -53,6 +55,7 @@ impl Load {
 
     fn fleet(records: u64, every: Duration) -> Self {
         Self {
+            nodes: 1,
             lanes: 8,
             publishers: 3,
             records,
@@ -77,6 +80,8 @@ struct Outcome {
     /// The records in all requests.
     sent: usize,
     took: Duration,
+    /// The longest time that a stored record has waited.
+    lag: Duration,
 }
 
 impl Outcome {
@@ -102,7 +107,8 @@ impl Outcome {
 /// Runs until the lanes are empty, or for `limit`.
 fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
     let (start, mut rng) = (Instant::now(), StdRng::seed_from_u64(load.records));
-    let (mut health, mut outcome) = (Health::default(), Outcome::default());
+    let mut outcome = Outcome::default();
+    let mut nodes = Vec::from_iter((0..load.nodes).map(|_| Health::default()));
     let mut lanes = Vec::from_iter((0..load.lanes).map(|_| Lane {
         course: Course::new(500, TIMEOUT),
         waiting: BTreeSet::new(),
@@ -115,6 +121,7 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
     while let Some((now, at)) = due.pop_first().filter(|(now, _)| *now < limit) {
         let is_busy = lanes.iter().any(|lane| lane.out.is_some());
         let (lane, mut wait) = (&mut lanes[at], Duration::ZERO);
+        let health = &mut nodes[at % load.nodes];
         outcome.took = now;
         while lane.arrived < load.records && load.every * lane.arrived as u32 <= now {
             lane.waiting.insert(lane.arrived);
@@ -124,11 +131,17 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
             if attempt.answer == Answer::Taken {
                 lane.waiting
                     .retain(|number| records.binary_search(&(at, *number)).is_err());
+                outcome.lag = outcome.lag.max(now - load.every * records[0].1 as u32);
                 outcome.stored.extend(records);
             }
-            lane.next = lane.course.handle(&attempt, &mut health);
+            lane.next = lane.course.handle(&attempt, health);
         }
         if lane.next == Next::Batch {
+            let rests = lane.course.rests_until() > Some(start + now);
+            if rests && (1..lane.course.size()).contains(&lane.waiting.len()) {
+                due.insert((now + ms(20), at));
+                continue;
+            }
             let is_alone = lane.course.needs_target_alone();
             if is_alone && *reserved.get_or_insert(at) == at && !is_busy {
                 reserved = None;
@@ -158,13 +171,14 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
         }
         if let (Some(first), Some(last)) = (numbers.first(), numbers.last()) {
             let records = Vec::from_iter(numbers.iter().map(|number| (at, *number)));
-            lane.course.begin(&health, start + now);
+            lane.course.begin(health, start + now);
             let answer;
             (answer, wait) = far_end(&records, now);
             (outcome.requests, outcome.sent) = (outcome.requests + 1, outcome.sent + records.len());
             let attempt = Attempt {
                 numbers: *first..=*last,
                 count: records.len(),
+                times_ms: *first..=*last,
                 began: start + now,
                 ended: start + now + wait,
                 answer,
@@ -225,6 +239,54 @@ fn a_device_whose_records_are_all_bad_holds_up_no_other() {
 }
 
 #[test]
+fn such_a_device_holds_up_no_other_at_a_target_with_rare_failures() {
+    let (load, mut rng) = (Load::fleet(900, ms(333)), StdRng::seed_from_u64(1));
+    let mut target = choking(Answer::Failed, |(lane, number)| {
+        lane == 0 && number % 3 == 0
+    });
+    let far_end = |records: &[Record], now| match rng.random_bool(0.01) {
+        true => (Answer::Failed, ms(2)),
+        false => target(records, now),
+    };
+    let outcome = run(load, ms(305_000), far_end);
+    outcome.expect(
+        load,
+        &Vec::from_iter((0..300).map(|number| (0, 3 * number))),
+    );
+    assert!(outcome.lag < ms(20_000), "{:?}", outcome.lag);
+}
+
+#[test]
+fn one_later_record_is_enough_however_slowly_the_target_fails() {
+    let load = Load::backlog(2);
+    for (answer, took, limit) in [
+        (Answer::Failed, ms(200), 40_000),
+        (Answer::Failed, ms(5_000), 150_000),
+        (Answer::TimedOut, TIMEOUT, 500_000),
+    ] {
+        let far_end = |records: &[Record], _| match records[0] {
+            (0, 0) => (answer, took),
+            _ => (Answer::Taken, ms(2)),
+        };
+        run(load, ms(limit), far_end).expect(load, &[(0, 0)]);
+    }
+}
+
+#[test]
+fn a_bad_record_of_one_publisher_is_found_after_short_outages() {
+    let load = Load {
+        every: ms(100),
+        ..Load::backlog(300)
+    };
+    let mut target = choking(Answer::Failed, |one| one.1 == 100);
+    let far_end = |records: &[Record], now: Duration| match now.as_secs() {
+        2 | 6 => (Answer::Failed, ms(2)),
+        _ => target(records, now),
+    };
+    run(load, ms(70_000), far_end).expect(load, &[(0, 100)]);
+}
+
+#[test]
 fn a_record_that_makes_the_target_hang_becomes_a_dead_letter() {
     let load = Load::fleet(600, ms(1_000));
     let far_end = choking(Answer::TimedOut, |one| one == (0, 20));
@@ -237,6 +299,19 @@ fn a_bad_record_waits_while_the_target_has_taken_no_other() {
         let outcome = run(Load::backlog(1), ms(600_000), choking(answer, |_| true));
         assert!(outcome.dead.is_empty() && outcome.requests < 150);
     }
+}
+
+#[test]
+fn records_from_some_time_on_wait_while_another_lane_has_older_ones() {
+    let load = Load {
+        lanes: 2,
+        ..Load::backlog(4_000)
+    };
+    let far_end = |records: &[Record], now| match records[records.len() - 1] {
+        (_, 3_900..) if now < ms(20_000) => (Answer::Refused, ms(2)),
+        (lane, _) => (Answer::Taken, ms(2 + 500 * lane as u64)),
+    };
+    run(load, ms(60_000), far_end).expect(load, &[]);
 }
 
 #[test]
@@ -337,6 +412,18 @@ fn a_target_that_flaps_makes_no_dead_letter_and_rarely_changes_the_order() {
     assert!(swapped.count() <= 1);
 }
 
+/// Takes one request in each `period`.
+fn limiting(answer: Answer, period: Duration) -> impl FarEnd {
+    let mut free_at = Duration::ZERO;
+    move |_: &[Record], now| {
+        if now < free_at {
+            return (answer, ms(1));
+        }
+        free_at = now + period;
+        (Answer::Taken, ms(2))
+    }
+}
+
 #[test]
 fn a_limit_of_one_request_a_second_carries_full_batches() {
     for answer in [Answer::Failed, Answer::Throttled(Duration::ZERO)] {
@@ -344,16 +431,33 @@ fn a_limit_of_one_request_a_second_carries_full_batches() {
             every: ms(20),
             ..Load::backlog(1_000)
         };
-        for (load, limit) in [(one, 25_000), (Load::fleet(125, ms(160)), 45_000)] {
-            let mut free_at = Duration::ZERO;
-            let far_end = |_: &[Record], now| {
-                if now < free_at {
-                    return (answer, ms(1));
-                }
-                free_at = now + ms(1_000);
-                (Answer::Taken, ms(2))
-            };
-            run(load, ms(limit), far_end).expect(load, &[]);
+        for (load, limit) in [(one, 25_000), (Load::fleet(125, ms(160)), 35_000)] {
+            run(load, ms(limit), limiting(answer, ms(1_000))).expect(load, &[]);
+        }
+    }
+}
+
+#[test]
+fn lanes_of_several_nodes_share_a_limit_on_requests_for_long() {
+    for answer in [Answer::Failed, Answer::Throttled(Duration::ZERO)] {
+        for (nodes, period_ms, lag_s) in
+            [(1, 100, 20), (1, 1_000, 35), (3, 100, 20), (3, 1_000, 60)]
+        {
+            // The count is also the seed.
+            let lags = (2_000..2_010).map(|records| {
+                let load = Load {
+                    nodes,
+                    ..Load::fleet(records, ms(160))
+                };
+                let outcome = run(load, ms(400_000), limiting(answer, ms(period_ms)));
+                assert_eq!(
+                    (outcome.dead.len(), outcome.stored.len()),
+                    (0, 8 * records as usize)
+                );
+                outcome.lag
+            });
+            let mean = lags.sum::<Duration>() / 10;
+            assert!(mean.as_secs() < lag_s, "{nodes}, {period_ms}: {mean:?}");
         }
     }
 }

@@ -16,20 +16,37 @@ const ADDRESS_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Rotation(AtomicUsize);
 
+/// An attempt at one host. It counts as failed if it is dropped, so a connect that is cut off by a timeout does not begin with the
+/// same host again.
+pub(super) struct Trial<'a> {
+    rotation: &'a Rotation,
+    pub at: usize,
+    next: usize,
+    pub is_last: bool,
+}
+
 impl Rotation {
-    /// Gives the index of each host once, and whether it is the last. A host counts as failed until [`Rotation::keep`], so a
-    /// connect that is cut off by a timeout does not begin with the same host again.
-    pub fn order(&self, count: usize) -> impl Iterator<Item = (usize, bool)> {
+    /// Gives each of `count` hosts once.
+    pub fn order(&self, count: usize) -> impl Iterator<Item = Trial<'_>> {
         let first = self.0.load(Ordering::Relaxed);
-        (0..count).map(move |step| {
-            let at = (first + step) % count;
-            self.keep((at + 1) % count);
-            (at, step + 1 == count)
+        (0..count).map(move |step| Trial {
+            rotation: self,
+            at: (first + step) % count,
+            next: (first + step + 1) % count,
+            is_last: step + 1 == count,
         })
     }
+}
 
-    pub fn keep(&self, at: usize) {
-        self.0.store(at, Ordering::Relaxed);
+impl Trial<'_> {
+    pub fn keep(mut self) {
+        self.next = self.at;
+    }
+}
+
+impl Drop for Trial<'_> {
+    fn drop(&mut self) {
+        self.rotation.0.store(self.next, Ordering::Relaxed);
     }
 }
 
@@ -57,4 +74,21 @@ pub(super) async fn limited<T>(
     let why = || format!("no answer within {} ms", limit.as_millis());
     let result = timeout(limit, step).await;
     result.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, why()))?
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failure_changes_the_first_host() {
+        let rotation = Rotation::default();
+        let first = || rotation.order(2).next().unwrap();
+        let together = [first(), first()];
+        assert_eq!(together.each_ref().map(|one| one.at), [0, 0]);
+        together.into_iter().for_each(Trial::keep);
+        drop(first());
+        assert_eq!(first().at, 1);
+    }
 }

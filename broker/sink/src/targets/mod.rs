@@ -84,10 +84,12 @@ impl Tested {
 }
 
 /// Why a target has not taken a batch.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub why: String,
     pub answer: Answer,
+    /// The target says that [`Item::place`] is the cause. So all items with that place would fail.
+    pub is_of_place: bool,
 }
 
 impl Failure {
@@ -95,6 +97,7 @@ impl Failure {
         Self {
             why: shortened(&why.to_string()),
             answer,
+            is_of_place: false,
         }
     }
 

@@ -12,7 +12,7 @@ use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::{Change, Outcome, SINKS_MAX, Sink, SinkRecord};
 use flotte_cluster::wire::AdvanceLane;
 use flotte_core::state::Shared;
-use flotte_sink::{Plan, settings_of};
+use flotte_sink::{Plan, settings_of, stored_form};
 use flotte_text::visible::cut;
 use futures::future::{BoxFuture, join_all};
 use serde_json::{Map, Value, json};
@@ -140,6 +140,8 @@ async fn merge(
     let (id, version) = known.map_or((rand::random(), 0), |known| {
         (known.record.id, known.record.version)
     });
+    // If the cluster has not reached the level of the plan, the change is refused.
+    let level = shared.cluster().feature_level().max(plan.level());
     let sink = Sink::new(SinkRecord {
         name,
         id,
@@ -148,7 +150,7 @@ async fn merge(
         qos0,
         lanes,
         paused,
-        settings: json!(plan.settings).to_string(),
+        settings: stored_form(&plan.settings, level),
     })?;
     if has_target {
         plan.check_files().await?;

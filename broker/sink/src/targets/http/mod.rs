@@ -2,6 +2,7 @@
 
 mod path;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,6 +16,7 @@ use http::response::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use path::PathTemplate;
+use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
 use super::{Connecting, Connection, Failure, Target, Tested};
@@ -28,7 +30,7 @@ use crate::template::{Variables, is_template};
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_millis(200);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
-/// A word of a header value that is this long may be a secret.
+/// A word of a header, or a value of a query, that is this long may be a secret.
 const SECRET_BYTES_MIN: usize = 6;
 
 pub(super) struct Service {
@@ -65,6 +67,7 @@ impl Service {
         let usual = match (settings.format, &settings.template) {
             (Some(HttpFormat::Lines), None) => "application/x-ndjson",
             (Some(HttpFormat::Lines), Some(_)) => "text/plain; charset=utf-8",
+            (Some(HttpFormat::Payload), _) => "application/octet-stream",
             _ => "application/json",
         };
         let content_type = Some(settings.content_type.as_deref().unwrap_or(usual).trim())
@@ -80,7 +83,10 @@ impl Service {
     }
 
     fn has_objects(&self) -> bool {
-        self.settings.format == Some(HttpFormat::Object)
+        matches!(
+            self.settings.format,
+            Some(HttpFormat::Object | HttpFormat::Payload)
+        )
     }
 
     /// The indexes of the items of each request, in their order. An item joins the last request for its address, unless that would
@@ -109,7 +115,7 @@ impl Service {
 
     fn body_of<'a>(&self, mut items: impl Iterator<Item = &'a Item> + Clone) -> Bytes {
         match self.settings.format {
-            Some(HttpFormat::Object) => items
+            Some(HttpFormat::Object | HttpFormat::Payload) => items
                 .next()
                 .map(|item| item.encoded.clone())
                 .unwrap_or_default(),
@@ -296,7 +302,7 @@ impl Client {
         let detail = if head.status.is_redirection() {
             "a sink follows no redirect".into()
         } else {
-            self.without_secrets(text)
+            self.without_secrets(url, text)
         };
         let why = format!("{url} answers {}: {detail}", head.status);
         let answer = match retry_after(&head.headers, SystemTime::now()) {
@@ -305,24 +311,27 @@ impl Client {
             None if head.status == StatusCode::TOO_MANY_REQUESTS => {
                 Answer::Throttled(Duration::ZERO)
             }
+            None if head.status == StatusCode::GATEWAY_TIMEOUT => Answer::TimedOut,
             None => Answer::Failed,
         };
         Err(Failure::new(answer, why.trim_end_matches(": ")))
     }
 
-    /// A service may quote the headers of the request, and viewers can read errors.
-    fn without_secrets(&self, answer: &[u8]) -> String {
-        let values = self
-            .headers
-            .values()
+    /// A service may quote the headers and the query of the request, and errors go to the log.
+    fn without_secrets(&self, url: &Url, answer: &[u8]) -> String {
+        let headers = (self.headers.values())
             .filter(|value| value.is_sensitive())
-            .flat_map(HeaderValue::to_str);
-        let words = values
-            .flat_map(|value| value.split([' ', '/', '=', '"', ';']))
-            .filter(|word| word.len() >= SECRET_BYTES_MIN);
+            .flat_map(HeaderValue::to_str)
+            .flat_map(|value| value.split([' ', '/', '=', '"', ';']));
+        let pairs = url.uri().query().into_iter().flat_map(|all| all.split('&'));
+        let query = pairs
+            .map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value))
+            .flat_map(|value| [value.into(), percent_decode_str(value).decode_utf8_lossy()]);
+        let words =
+            (headers.map(Cow::from).chain(query)).filter(|word| word.len() >= SECRET_BYTES_MIN);
         words.fold(
             String::from_utf8_lossy(answer).into(),
-            |text: String, word| text.replace(word, "..."),
+            |text: String, word| text.replace(&*word, "..."),
         )
     }
 }

@@ -1,4 +1,4 @@
-//! The links of one producer, and what it knows about the leaders of partitions.
+//! The links of one producer, and its questions for the leaders of partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,6 +12,7 @@ use kafka_protocol::messages::{ApiKey, MetadataRequest, MetadataResponse, TopicN
 
 use super::Kafka;
 use super::link::{Access, Api, Link, hinted};
+use super::topics::Leaders;
 use crate::targets::hosts::{HOST_WITHIN, limited};
 
 const METADATA: Api = Api {
@@ -24,21 +25,19 @@ const METADATA: Api = Api {
 const NO_CREATION_FROM: i16 = 4;
 const RIGHTS_FROM: i16 = 8;
 const MAY_WRITE: i32 = 1 << 4;
-/// A template may name any number of topics. More than these are asked for again.
-const TOPICS_MAX: usize = 10_000;
+
+/// The topics of an answer.
+pub(super) type Found = BTreeMap<String, Result<Topic, ResponseError>>;
 
 pub(super) struct Brokers {
     kafka: Arc<Kafka>,
     access: Access,
     /// By `HOST:PORT`. A link is taken out during a request.
     pub links: BTreeMap<Arc<str>, Link>,
-    /// Forget a topic after any error, because its leaders may have changed.
-    pub topics: BTreeMap<String, Result<Topic, ResponseError>>,
 }
 
 pub(super) struct Topic {
-    /// The address of the leader of each partition.
-    pub leaders: Vec<Option<Arc<str>>>,
+    pub leaders: Leaders,
     /// Known only after [`Purpose::Test`].
     pub may_write: Option<bool>,
 }
@@ -57,15 +56,11 @@ impl Brokers {
             kafka,
             access,
             links: BTreeMap::new(),
-            topics: BTreeMap::new(),
         }
     }
 
     pub fn close_unusable(&mut self) {
         self.links.retain(|_, link| link.is_usable());
-        if self.topics.len() > TOPICS_MAX {
-            self.topics.clear();
-        }
     }
 
     /// Opens the missing links. Returns the errors by address.
@@ -87,35 +82,31 @@ impl Brokers {
     }
 
     /// Asks an open link about these topics, or else the brokers of the settings, or else those that they have once named.
-    pub async fn look_up(&mut self, topics: &[&str], purpose: Purpose) -> Result<(), String> {
+    pub async fn look_up(&mut self, topics: &[&str], purpose: Purpose) -> Result<Found, String> {
         while let Some((address, link)) = self.links.pop_first() {
             let asked = self.ask(address, link, topics, purpose);
-            if limited(Some(HOST_WITHIN), asked).await.is_ok() {
-                return Ok(());
+            if let Ok(found) = limited(Some(HOST_WITHIN), asked).await {
+                return Ok(found);
             }
         }
         let (kafka, mut errors) = (Arc::clone(&self.kafka), Vec::new());
         let (given, mut named) = (&kafka.settings.brokers, kafka.named.lock().clone());
-        for (at, is_last) in kafka.rotation.order(given.len()) {
-            let greeted = self.greet(given[at].as_str().into(), topics, purpose);
-            match limited(
-                (!is_last || !named.is_empty()).then_some(HOST_WITHIN),
-                greeted,
-            )
-            .await
-            {
-                Ok(()) => {
-                    kafka.rotation.keep(at);
-                    return Ok(());
+        for trial in kafka.rotation.order(given.len()) {
+            let address = given[trial.at].as_str();
+            let limit = (!trial.is_last || !named.is_empty()).then_some(HOST_WITHIN);
+            match limited(limit, self.greet(address.into(), topics, purpose)).await {
+                Ok(found) => {
+                    trial.keep();
+                    return Ok(found);
                 }
-                Err(error) => errors.push(format!("{}: {error}", given[at])),
+                Err(error) => errors.push(format!("{address}: {error}")),
             }
         }
         named.retain(|address| !given.iter().any(|one| **one == **address));
         for address in named {
             let greeted = self.greet(address, topics, purpose);
-            if limited(Some(HOST_WITHIN), greeted).await.is_ok() {
-                return Ok(());
+            if let Ok(found) = limited(Some(HOST_WITHIN), greeted).await {
+                return Ok(found);
             }
         }
         Err(errors.join("; "))
@@ -126,7 +117,7 @@ impl Brokers {
         address: Arc<str>,
         topics: &[&str],
         purpose: Purpose,
-    ) -> io::Result<()> {
+    ) -> io::Result<Found> {
         let link = Link::open(&address, &self.access).await?;
         match self.ask(address, link, topics, purpose).await {
             Err(error) if self.access.login.is_none() => Err(hinted(
@@ -143,7 +134,7 @@ impl Brokers {
         mut link: Link,
         topics: &[&str],
         purpose: Purpose,
-    ) -> io::Result<()> {
+    ) -> io::Result<Found> {
         let (version, is_test) = (link.version(METADATA)?, purpose == Purpose::Test);
         let asked = (topics.iter()).filter(|_| !is_test || version >= NO_CREATION_FROM);
         let asked = asked.map(|name| {
@@ -154,17 +145,18 @@ impl Brokers {
             .with_allow_auto_topic_creation(!is_test || version < NO_CREATION_FROM)
             .with_include_topic_authorized_operations(is_test && version >= RIGHTS_FROM);
         let answer = link.call(METADATA.key, version, &request).await?;
+        self.kafka.note_speed(&link);
         self.links.insert(address, link);
-        self.learn(answer);
-        Ok(())
+        Ok(self.learn(answer))
     }
 
-    fn learn(&mut self, answer: MetadataResponse) {
+    fn learn(&self, answer: MetadataResponse) -> Found {
         let addresses = BTreeMap::from_iter(answer.brokers.iter().map(|one| {
             let address: Arc<str> = format!("{}:{}", one.host, one.port).into();
             (one.node_id, address)
         }));
         *self.kafka.named.lock() = addresses.values().cloned().collect();
+        let mut found = Found::new();
         for mut topic in answer.topics {
             topic.partitions.sort_by_key(|one| one.partition_index);
             let leaders = topic.partitions.iter();
@@ -178,7 +170,11 @@ impl Brokers {
                 }),
             };
             let name = topic.name.unwrap_or_default();
-            self.topics.insert(name.to_string(), known);
+            if let Ok(topic) = &known {
+                self.kafka.topics.learn(&name, Arc::clone(&topic.leaders));
+            }
+            found.insert(name.to_string(), known);
         }
+        found
     }
 }

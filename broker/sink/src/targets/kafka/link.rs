@@ -46,6 +46,7 @@ pub(super) struct Link {
     correlation_id: i32,
     /// The broker would hang up at a request after the end of the login.
     expires: Option<Instant>,
+    pub fastest_answer: Duration,
 }
 
 /// A request, with the version that has all that is needed, and the range that can take its place.
@@ -84,6 +85,7 @@ impl Link {
             versions: Vec::new(),
             correlation_id: 0,
             expires: None,
+            fastest_answer: Duration::MAX,
         };
         let hint = match access.tls {
             Some(_) => "the listener may want a certificate: set `cert` and `key` in `kafka.tls`",
@@ -139,7 +141,9 @@ impl Link {
         (header.encode(&mut frame, Q::header_version(version)))
             .and_then(|()| request.encode(&mut frame, version))
             .map_err(io::Error::other)?;
+        let began = Instant::now();
         let mut answer = self.exchange(frame).await?;
+        self.fastest_answer = self.fastest_answer.min(began.elapsed());
         let header = ResponseHeader::decode(&mut answer, A::header_version(version));
         if header.map_err(io::Error::other)?.correlation_id != self.correlation_id {
             return Err(io::Error::other("the broker answers another request"));

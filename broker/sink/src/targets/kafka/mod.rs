@@ -7,18 +7,19 @@ mod brokers;
 mod link;
 mod producer;
 mod records;
+mod topics;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_api::sinks::{KafkaSasl, KafkaTarget};
 use kafka_protocol::ResponseError;
-use link::{Access, Login};
+use link::{Access, Link, Login};
 use parking_lot::Mutex;
 use producer::Producer;
 use rsasl::prelude::SASLConfig;
 use tokio::time::Instant;
+use topics::Topics;
 
 use super::hosts::Rotation;
 use super::{Connecting, Failure, Target};
@@ -32,8 +33,10 @@ const MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 const TOPIC_BYTES_MAX: usize = 249;
 /// The lanes of a node share this many producers. Each has one link to each broker.
 const PRODUCERS_MAX: usize = 3;
+/// If no answer has been faster than this, the way limits the rate. Then each lane gets a producer.
+const FAR: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// A topic that is unknown for this long is not being created. That is forgotten after ten times as long.
+/// A topic that is unknown for this long is not being created.
 const CREATED_WITHIN: Duration = Duration::from_secs(5);
 
 /// What the producers of a sink on one node share.
@@ -47,7 +50,8 @@ pub(super) struct Kafka {
     named: Mutex<Vec<Arc<str>>>,
     /// A quota counts all links of a user, so all producers pause.
     paused_until: Mutex<Instant>,
-    unknown_since: Mutex<BTreeMap<String, Instant>>,
+    topics: Topics,
+    fastest_answer: Mutex<Option<Duration>>,
 }
 
 impl Kafka {
@@ -74,7 +78,8 @@ impl Kafka {
             rotation: Rotation::default(),
             named: Mutex::default(),
             paused_until: Mutex::new(Instant::now()),
-            unknown_since: Mutex::default(),
+            topics: Topics::default(),
+            fastest_answer: Mutex::default(),
         })
     }
 
@@ -100,10 +105,15 @@ impl Kafka {
     ) -> Failure {
         use ResponseError as E;
         // With a template, the record has chosen its topic.
-        let of_topic = |is_lasting: bool| match self.topic_template {
-            Some(_) if is_lasting => Answer::Failed,
-            _ => Answer::Away,
+        let grace = match error {
+            E::TopicAuthorizationFailed => Some(Duration::ZERO),
+            E::UnknownTopicOrPartition if partition.is_none() => Some(CREATED_WITHIN),
+            _ => None,
         };
+        let of_topic = (grace.filter(|_| self.topic_template.is_some()))
+            .map_or(Answer::Away, |grace| {
+                self.topics.handle_closed(topic, grace)
+            });
         let (answer, hint) = match error {
             E::MessageTooLarge | E::RecordListTooLarge => {
                 (Answer::Refused, ": see `max.message.bytes` of the topic")
@@ -114,9 +124,9 @@ impl Kafka {
                 Answer::Away,
                 ": compare the clocks with `message.timestamp.before.max.ms` and `message.timestamp.after.max.ms` of the topic",
             ),
-            E::TopicAuthorizationFailed => (of_topic(true), ": the user needs the right to write"),
+            E::TopicAuthorizationFailed => (of_topic, ": the user needs the right to write"),
             E::UnknownTopicOrPartition if partition.is_none() => (
-                of_topic(self.stays_unknown(topic)),
+                of_topic,
                 ": the topic does not exist. Check its name, and create it, unless the brokers do that at its first message",
             ),
             E::NotEnoughReplicas | E::NotEnoughReplicasAfterAppend => (
@@ -127,17 +137,18 @@ impl Kafka {
         };
         let partition = partition.map_or(String::new(), |number| format!(", partition {number}"));
         let detail = detail.map_or(String::new(), |text| format!(" ({text})"));
-        Failure::new(
-            answer,
-            format!("topic {topic}{partition}: {error:?}{hint}{detail}"),
-        )
+        Failure {
+            is_of_place: of_topic != Answer::Away,
+            ..Failure::new(
+                answer,
+                format!("topic {topic}{partition}: {error:?}{hint}{detail}"),
+            )
+        }
     }
 
-    fn stays_unknown(&self, topic: &str) -> bool {
-        let mut all = self.unknown_since.lock();
-        all.retain(|_, since| since.elapsed() < CREATED_WITHIN * 10);
-        let since = all.entry(topic.to_owned()).or_insert_with(Instant::now);
-        since.elapsed() >= CREATED_WITHIN
+    fn note_speed(&self, link: &Link) {
+        let mut fastest = self.fastest_answer.lock();
+        *fastest = Some(link.fastest_answer.min(fastest.unwrap_or(Duration::MAX)));
     }
 }
 
@@ -180,7 +191,10 @@ impl Target for Kafka {
     }
 
     fn sharing(&self) -> Sharing {
-        Sharing::AtMost(PRODUCERS_MAX)
+        match *self.fastest_answer.lock() >= Some(FAR) {
+            true => Sharing::Freely,
+            false => Sharing::AtMost(PRODUCERS_MAX),
+        }
     }
 
     fn paused_until(&self) -> Option<Instant> {

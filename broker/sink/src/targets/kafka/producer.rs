@@ -12,9 +12,9 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::error::ParseResponseErrorCode as _;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{ApiKey, ProduceRequest, ProduceResponse, TopicName};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::brokers::{Brokers, Purpose};
+use super::brokers::{Brokers, Found, Purpose, Topic};
 use super::link::{Access, Api, hinted};
 use super::{Kafka, records};
 use crate::batch::{Item, Progress};
@@ -34,16 +34,22 @@ const ALL_IN_SYNC_REPLICAS: i16 = -1;
 const ROUND_BYTES_MAX: usize = 1_000_000;
 /// A little below the default of Kafka's `socket.request.max.bytes`.
 const RECORD_BYTES_MAX: usize = 99 << 20;
+/// While an answer takes longer than this, the producer asks whether that broker still leads.
+const OVERDUE: Duration = Duration::from_secs(3);
 
 pub(super) struct Producer {
     kafka: Arc<Kafka>,
     brokers: Brokers,
     /// A link could not be opened. The next producer reads the secrets again.
     is_spent: bool,
+    is_sending: bool,
 }
 
 /// The indexes of the items of one request, by topic and partition.
 type Parts = BTreeMap<(String, i32), Vec<usize>>;
+
+/// By the address of the leader.
+type Requests = BTreeMap<Arc<str>, Parts>;
 
 /// Items that have failed together.
 struct Miss {
@@ -60,6 +66,7 @@ impl Producer {
             kafka,
             brokers,
             is_spent: false,
+            is_sending: false,
         }))
     }
 
@@ -110,20 +117,33 @@ impl Producer {
             );
         }
         let mut calls = FuturesUnordered::new();
-        for (address, parts) in requests {
-            let mut link = (self.brokers.links.remove(&address)).expect("it was opened above");
+        for (address, parts) in &requests {
+            let (address, mut link) =
+                (self.brokers.links.remove_entry(address)).expect("it was opened above");
             let version = link.version(PRODUCE).map_err(Failure::away)?;
-            let request = self
-                .request(items, &parts, time_ms)
-                .map_err(Failure::away)?;
+            let request = self.request(items, parts, time_ms).map_err(Failure::away)?;
             mark(items, parts.values().flatten(), Progress::Sent);
             calls.push(async move {
                 let answer: io::Result<ProduceResponse> =
                     link.call(PRODUCE.key, version, &request).await;
-                (address, link, version, parts, answer)
+                (address, link, version, answer)
             });
         }
-        while let Some((address, link, version, parts, answer)) = calls.next().await {
+        while !requests.is_empty() {
+            let Ok(Some((address, link, version, answer))) = timeout(OVERDUE, calls.next()).await
+            else {
+                for (address, parts) in self.take_misdirected(&mut requests).await {
+                    mark(items, parts.values().flatten(), Progress::Waiting);
+                    let why = format!(
+                        "{address} does not answer, and its partitions have another leader"
+                    );
+                    misses.push(Miss::of_all(parts, Failure::away(why)));
+                }
+                continue;
+            };
+            let Some(parts) = requests.remove(&address) else {
+                continue;
+            };
             mark(items, parts.values().flatten(), Progress::Waiting);
             match answer {
                 Ok(answer) => {
@@ -131,6 +151,7 @@ impl Producer {
                         let pause_ms = u64::try_from(answer.throttle_time_ms).unwrap_or(0);
                         self.kafka.pause_for(Duration::from_millis(pause_ms));
                     }
+                    self.kafka.note_speed(&link);
                     self.brokers.links.insert(address, link);
                     misses.extend(self.read(&answer, parts, items));
                 }
@@ -141,17 +162,37 @@ impl Producer {
                 }
             }
         }
-        for at in misses.iter().flat_map(|miss| &miss.items) {
-            self.brokers.topics.remove(self.kafka.topic_of(&items[*at]));
+        let missed = misses.iter().flat_map(|miss| &miss.items);
+        for topic in BTreeSet::from_iter(missed.map(|at| self.kafka.topic_of(&items[*at]))) {
+            self.kafka.topics.forget_leaders(topic);
         }
         Ok(misses)
     }
 
+    /// Takes out the requests whose broker has lost all their partitions. A frozen broker would not say so itself.
+    async fn take_misdirected(&mut self, requests: &mut Requests) -> Requests {
+        let names = requests
+            .values()
+            .flat_map(Parts::keys)
+            .map(|(name, _)| name.as_str());
+        let names = Vec::from_iter(BTreeSet::from_iter(names));
+        let found = self
+            .brokers
+            .look_up(&names, Purpose::Produce)
+            .await
+            .unwrap_or_default();
+        let leader_of = |(name, partition): &(String, i32)| {
+            let topic = found.get(name)?.as_ref().ok()?;
+            topic.leaders.get(*partition as usize)?.as_ref()
+        };
+        let is_misdirected = |address: &Arc<str>, parts: &mut Parts| {
+            (parts.keys().map(leader_of)).all(|leader| leader.is_some_and(|one| one != address))
+        };
+        requests.extract_if(.., is_misdirected).collect()
+    }
+
     /// Sorts the items that wait by the address of their leader.
-    async fn route(
-        &mut self,
-        items: &[Item],
-    ) -> Result<(BTreeMap<Arc<str>, Parts>, Vec<Miss>), Failure> {
+    async fn route(&mut self, items: &[Item]) -> Result<(Requests, Vec<Miss>), Failure> {
         let (kafka, brokers) = (&self.kafka, &mut self.brokers);
         brokers.close_unusable();
         let mut by_topic = BTreeMap::<&str, Vec<usize>>::new();
@@ -160,18 +201,22 @@ impl Producer {
                 by_topic.entry(kafka.topic_of(item)).or_default().push(at);
             }
         }
+        let known = BTreeMap::from_iter(
+            (by_topic.keys()).filter_map(|name| Some((*name, kafka.topics.leaders(name)?))),
+        );
         let names = by_topic.keys().copied();
-        let unknown = Vec::from_iter(names.filter(|name| !brokers.topics.contains_key(*name)));
+        let unknown = Vec::from_iter(names.filter(|name| !known.contains_key(name)));
+        let mut found = Found::new();
         if !unknown.is_empty() {
-            let found = brokers.look_up(&unknown, Purpose::Produce).await;
-            self.is_spent |= found.is_err();
-            found.map_err(Failure::away)?;
+            let answer = brokers.look_up(&unknown, Purpose::Produce).await;
+            self.is_spent |= answer.is_err();
+            found = answer.map_err(Failure::away)?;
         }
-        let (mut requests, mut misses) = (BTreeMap::<Arc<str>, Parts>::new(), Vec::new());
+        let (mut requests, mut misses) = (Requests::new(), Vec::new());
         for (name, all) in by_topic {
-            let leaders = match brokers.topics.get(name) {
-                Some(Ok(topic)) => &topic.leaders,
-                other => {
+            let leaders = match (known.get(name), found.get(name)) {
+                (Some(leaders), _) | (_, Some(Ok(Topic { leaders, .. }))) => leaders,
+                (_, other) => {
                     let error = other.and_then(|known| known.as_ref().err().copied());
                     let error = error.unwrap_or(ResponseError::LeaderNotAvailable);
                     misses.push(Miss::new(kafka, all, name, None, error, None));
@@ -230,6 +275,7 @@ impl Producer {
                     continue;
                 };
                 let Some(error) = one.error_code.err() else {
+                    self.kafka.topics.handle_stored(&topic.name);
                     mark(items, &part, Progress::Stored);
                     continue;
                 };
@@ -256,8 +302,8 @@ impl Producer {
             return Ok(Tested::except("the topics that the template will name"));
         }
         let name = &self.kafka.settings.topic;
-        (self.brokers.look_up(&[name], Purpose::Test).await).map_err(Failure::away)?;
-        let topic = match self.brokers.topics.remove(name) {
+        let found = self.brokers.look_up(&[name], Purpose::Test).await;
+        let topic = match found.map_err(Failure::away)?.remove(name) {
             None => {
                 return Ok(Tested::except(
                     "the topic: these old brokers would create it",
@@ -271,7 +317,7 @@ impl Producer {
                 return Err(self.kafka.failure(name, None, error, None));
             }
         };
-        let leaders = BTreeSet::from_iter(topic.leaders.into_iter().flatten());
+        let leaders = BTreeSet::from_iter(topic.leaders.iter().flatten().cloned());
         if let Some((address, error)) = self.brokers.open(leaders).await.pop_first() {
             return Err(Failure::away(format!(
                 "the brokers name the leader {address}: {error}"
@@ -290,7 +336,12 @@ impl Connection for Producer {
         items: &'a mut [Item],
         until: Instant,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(self.send_rounds(items, until))
+        Box::pin(async move {
+            self.is_sending = true;
+            let result = self.send_rounds(items, until).await;
+            self.is_sending = false;
+            result
+        })
     }
 
     fn test(&mut self) -> BoxFuture<'_, Result<Tested, Failure>> {
@@ -299,6 +350,15 @@ impl Connection for Producer {
 
     fn is_open(&self) -> bool {
         !self.is_spent
+    }
+}
+
+impl Drop for Producer {
+    /// After a timeout, any leader may be the one that does not answer.
+    fn drop(&mut self) {
+        if self.is_sending {
+            self.kafka.topics.forget_all_leaders();
+        }
     }
 }
 

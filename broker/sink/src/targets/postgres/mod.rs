@@ -106,8 +106,8 @@ impl Database {
         tls: MakeRustlsConnect,
     ) -> Result<Box<dyn Connection>, String> {
         let mut errors = Vec::new();
-        for (at, is_last) in self.rotation.order(self.url.servers.len()) {
-            let server = &self.url.servers[at];
+        for trial in self.rotation.order(self.url.servers.len()) {
+            let (server, is_last) = (&self.url.servers[trial.at], trial.is_last);
             let limit =
                 (config.get_connect_timeout().copied()).or((!is_last).then_some(HOST_WITHIN));
             let session = async {
@@ -120,8 +120,11 @@ impl Database {
             };
             match session.await {
                 Ok(session) => {
-                    self.rotation.keep(at);
+                    trial.keep();
                     return Ok(Box::new(session));
+                }
+                Err(why) if why.contains("UnknownIssuer") => {
+                    errors.push(format!("{server}: {why}: name the server's CA in `tls.ca`"));
                 }
                 Err(why) => errors.push(format!("{server}: {why}")),
             }

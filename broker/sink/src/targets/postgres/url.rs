@@ -73,6 +73,11 @@ impl Url {
         if config.get_password().is_some() {
             return Err("`postgres.url` must have no password: use `password_file`".into());
         }
+        if config.get_hosts().is_empty() {
+            for address in config.get_hostaddrs().to_vec() {
+                config.host(address.to_string());
+            }
+        }
         // Without a user, the library would ask the C library, which can crash a static program.
         if config.get_user().is_none_or(str::is_empty) || config.get_hosts().is_empty() {
             return Err(format!("`postgres.url` needs a user and a host: {FORM}"));
@@ -96,7 +101,8 @@ impl Url {
             servers: servers_of(&config),
             tls: (config.get_ssl_mode() == SslMode::Require).then_some((files, verify)),
             is_read_only: own.is_read_only,
-            is_new: in_0_5_0.parse::<Config>().is_err(),
+            is_new: (in_0_5_0.parse::<Config>())
+                .map_or(true, |old| old.get_hosts() != config.get_hosts()),
             config,
         })
     }
@@ -104,17 +110,19 @@ impl Url {
 
 impl Own {
     /// Returns the parameter for the library, if there is one.
-    fn read<'a>(&mut self, pair: &'a str) -> Result<Option<&'a str>, String> {
+    fn read(&mut self, pair: &str) -> Result<Option<String>, String> {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = percent_decode_str(value).decode_utf8_lossy();
         match (key, &*value) {
             ("sslmode", "verify-ca" | "verify-full")
             | ("ssl", "true")
+            | ("requiressl", "1")
             | ("sslrootcert", "system") => {
                 self.skips_name |= value == "verify-ca";
                 self.files.get_or_insert_default();
             }
-            ("sslmode", "allow") => return Ok(Some("sslmode=prefer")),
+            ("sslmode", "allow") => return Ok(Some("sslmode=prefer".into())),
+            ("sslrootcert" | "sslcert" | "sslkey", "") => {}
             ("sslrootcert", name) => self.files.get_or_insert_default().ca = Some(name.into()),
             ("sslcert", name) => self.files.get_or_insert_default().cert = Some(name.into()),
             ("sslkey", name) => self.files.get_or_insert_default().key = Some(name.into()),
@@ -128,9 +136,14 @@ impl Own {
             ("fallback_application_name", name) => self.application = Some(name.into()),
             ("gssencmode", "disable" | "prefer")
             | ("client_encoding", "UTF8" | "utf8" | "UTF-8" | "utf-8" | "auto")
-            | ("sslsni", "1")
-            | ("sslcompression" | "keepalives_count", _) => {}
-            _ => return Ok(Some(pair)),
+            | ("requiressl", "0")
+            | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")
+            | ("sslsni" | "sslcompression" | "keepalives_count" | "krbsrvname", _) => {}
+            ("host", hosts) if hosts.contains(',') => {
+                return Ok(Some(pair.replace("%2C", ",").replace(',', "&host=")));
+            }
+            // The library would take what stands before an `@` for a user.
+            _ => return Ok(Some(pair.replace('@', "%40"))),
         }
         Ok(None)
     }
@@ -218,6 +231,8 @@ mod tests {
         for (rest, servers) in [
             ("a,b:6432/db", "a:5432 b:6432"),
             ("a/db?port=1&gssencmode=disable", "a:1"),
+            ("/db?host=a,b&port=1,2&application_name=x@y", "a:1 b:2"),
+            ("/db?hostaddr=10.0.0.1&sslrootcert=", "10.0.0.1:5432"),
             ("/db?host=/run/postgresql", "/run/postgresql/.s.PGSQL.5432"),
         ] {
             let found = read(rest).unwrap().servers;
