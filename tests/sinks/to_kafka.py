@@ -134,12 +134,26 @@ def test_the_test_of_a_kafka_sink_changes_nothing(nodes, kafka):
 
 def test_a_forbidden_kafka_topic_of_a_template_holds_up_no_other(nodes, kafka):
     kafka.tool("AclCommand", "--add", "--topic", "split.closed", "--allow-principal", "User:other", "--operation", "Write")
-    with nodes.sink("split", kafka=secured(kafka, "split.{{ levels[1] }}"), lanes=1) as sink:
-        for number in range(10):
-            sink.burst("broken", [("split/closed", b"x")] * 500)
-            sink.burst(DEVICES[0], [("split/open", b"%d" % number)])
-        sink.drains(dead=5000, delivered=10)
-    equal(payloads(kafka, "split.open"), numbers(10, DEVICES[:1]))
+    sent = []
+
+    def send(bad):
+        sink.burst("broken", [("split/closed", b"x")] * bad)
+        sink.burst(DEVICES[0], [("split/open", b"%d" % len(sent))])
+        sent.append(str(len(sent)))
+
+    kafka.create("split.open")
+    with nodes.sink("split", kafka=secured(kafka, "split.{{ levels[1] }}"), lanes=1, timeout_ms=600_000) as sink:
+        send(1)
+        sink.becomes(lambda state: "right to write" in str(state["error"]))
+        send(1)
+        until(lambda: payloads(kafka, "split.open"), {DEVICES[0]: sent})
+        equal(sink.ctl("show")["dead"], 0)
+        send(4000)
+        sink.set(timeout_ms=2000)
+        until(lambda: send(0) or sink.ctl("show")["dead"], 4002)
+        sink.drains(dead=4002, delivered=len(sent))
+    # The change of the settings has repeated what had passed.
+    equal(list(dict.fromkeys(payloads(kafka, "split.open")[DEVICES[0]])), sent)
 
 
 def test_the_limits_of_a_kafka_topic_cost_only_the_record_that_is_too_large(nodes, kafka):
@@ -187,7 +201,9 @@ def test_long_a_kafka_partition_without_enough_replicas_causes_no_repeats(nodes,
         with nodes.sink("wide", kafka={"brokers": kafka.plain, "topic": "wide"}, paused=True) as sink:
             sink.publish(range(10), devices)
             sink.ctl("resume")
-            sink.becomes(lambda state: "min.insync.replicas" in str(state["error"]) and state["delivered"] > 1500)
+            sink.becomes(lambda state: "min.insync.replicas" in str(state["error"]))
+            # All but the records of the first 10 partitions.
+            until(lambda: sum(one["partition"] >= 10 for one in messages(kafka, "wide")), 1910)
             links = run("ss", "-Htnp", "dst", kafka.plain[0]).count(Path(nodes.flotte).name)
             assert 0 < links <= 3 * len(nodes.alive), links
             kafka.brokers[2].start_again()

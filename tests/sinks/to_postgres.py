@@ -97,8 +97,14 @@ def test_a_procedure_that_commits_and_a_locked_row_make_no_dead_letter(nodes, da
 
 
 def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):
+    fail_over(nodes, table="kept")
+    fail_over(nodes, statement="INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements($1) one ON CONFLICT DO NOTHING")
+
+
+def fail_over(nodes, **how):
     waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    with far_ends.postgres() as primary, nodes.sink("standby", postgres=target(primary, "kept"), lanes=1) as sink:
+    with far_ends.postgres() as primary, nodes.sink("standby", postgres=target(primary, **how), lanes=1) as sink:
+        primary.sql("CREATE TABLE ids (id text PRIMARY KEY)")
         sink.ctl("test")
         primary.sql("ALTER ROLE flotte SET synchronous_commit = off")
         with far_ends.standby(primary) as standby:
@@ -117,9 +123,9 @@ def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _)
             equal(sink.ctl("show")["delivered"], 0)
             primary.crash()
             standby.serve()
-            sink.set(postgres=target(standby, "kept"))
+            sink.set(postgres=target(standby, **how))
             sink.drains(delivered=5)
-            equal(standby.sql("SELECT count(*) FROM kept"), "5")
+            equal(standby.sql(f"SELECT count(*) FROM {how.get('table', 'ids')}"), "5")
 
 
 def test_mistakes_are_named_and_lose_nothing(nodes, database):

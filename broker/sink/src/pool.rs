@@ -56,7 +56,9 @@ struct State {
     /// The one that was used last is at the end.
     idle: Vec<(Open, Instant)>,
     lent: usize,
+    /// The connects for spare connections. They may hang, so an empty pool begins one of its own.
     opening: usize,
+    opens_first: bool,
     /// The lanes that hold a connection, or wait for one.
     lanes: usize,
     /// The last connect that has failed while the pool had no connection, and the count of those.
@@ -127,21 +129,34 @@ impl Pool {
         if let Some(failure) = state.failure.as_ref().filter(|_| state.failures > failures) {
             return Err(failure.clone());
         }
-        while state.opening < state.lent.max(1) && state.lent + state.opening < max {
+        if state.lent == 0 && !std::mem::replace(&mut state.opens_first, true) {
+            self.open(true);
+        }
+        while state.opening < state.lent && state.lent + state.opening < max {
             state.opening += 1;
-            let (pool, connect) = (Arc::downgrade(self), self.source.connect());
-            tokio::spawn(async move {
-                let connected = connect.await;
-                pool.upgrade().map(|pool| pool.handle_connect(connected))
-            });
+            self.open(false);
         }
         Ok(None)
     }
 
-    fn handle_connect(self: &Arc<Self>, connected: Result<Box<dyn Connection>, Failure>) {
+    fn open(self: &Arc<Self>, is_first: bool) {
+        let (pool, connect) = (Arc::downgrade(self), self.source.connect());
+        tokio::spawn(async move {
+            let connected = connect.await;
+            pool.upgrade()
+                .map(|pool| pool.handle_connect(connected, is_first))
+        });
+    }
+
+    fn handle_connect(
+        self: &Arc<Self>,
+        connected: Result<Box<dyn Connection>, Failure>,
+        is_first: bool,
+    ) {
         let (mut state, since) = (self.state.lock(), Instant::now());
         let count = state.count();
-        state.opening -= 1;
+        state.opens_first &= !is_first;
+        state.opening -= usize::from(!is_first);
         if count == 0 {
             state.caps.clear();
         }
@@ -150,9 +165,10 @@ impl Pool {
                 state.failure = None;
                 self.keep(&mut state, Open { connection, since });
             }
-            Err(failure) if count == 0 => {
+            Err(failure) if count == 0 && is_first => {
                 (state.failure, state.failures) = (Some(failure), state.failures + 1);
             }
+            Err(_) if count == 0 => {}
             Err(_) if self.source.sharing() == Sharing::Scarce => {
                 (state.caps).extend([(1, since + HELD), (count, since + FULL_FOR)]);
             }
@@ -338,6 +354,40 @@ mod tests {
             assert!(matches!(answer, Ok(Err(_))));
         };
         join_all((0..8).map(lane)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_pool_does_not_wait_for_a_spare_connection_that_hangs() {
+        struct SecondHangs(Mutex<u32>, Server);
+
+        impl Source for SecondHangs {
+            fn sharing(&self) -> Sharing {
+                Sharing::Scarce
+            }
+
+            fn connect(&self) -> BoxFuture<'static, Result<Box<dyn Connection>, Failure>> {
+                let mut count = self.0.lock();
+                *count += 1;
+                match *count {
+                    2 => Box::pin(std::future::pending()),
+                    _ => self.1.connect(),
+                }
+            }
+        }
+
+        let server = Server {
+            sharing: Sharing::Scarce,
+            seats: Arc::new(Semaphore::new(1)),
+            silence: Duration::ZERO,
+        };
+        let pool = Pool::new(SecondHangs(Mutex::new(0), server));
+        let first = pool.borrow().await;
+        let lose = async move {
+            sleep(TICK).await;
+            drop(first);
+        };
+        let (second, ()) = tokio::join!(timeout(2 * TICK, pool.borrow()), lose);
+        assert!(matches!(second, Ok(Ok(_))));
     }
 
     #[tokio::test(start_paused = true)]

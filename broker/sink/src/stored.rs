@@ -7,13 +7,14 @@ use serde_json::{Map, Value, json};
 
 use crate::template::is_template;
 
-/// Marks settings from the level [`FeatureLevel::SINK_OPTIONS`] on. A node of 0.5.0 cannot read them.
+/// Marks settings that would mean something else in 0.5.0. A node of that version cannot read them.
 const MARK: &str = "since_0_6_0";
 
 /// `level` is that of the cluster.
 pub fn stored_form(settings: &SinkSettings, level: FeatureLevel) -> String {
-    let mut fields = json!(settings);
-    if level >= FeatureLevel::SINK_OPTIONS {
+    let (mut fields, mut translated) = (json!(settings), settings.clone());
+    translate(&mut translated);
+    if level >= FeatureLevel::SINK_OPTIONS && translated != *settings {
         fields[MARK] = true.into();
     }
     fields.to_string()
@@ -78,6 +79,10 @@ mod tests {
             ] {
                 let found = json!(read(&stored_form(&settings, level)).unwrap());
                 assert_eq!(found[kind]["url"], expected);
+                assert_eq!(
+                    stored_form(&settings, level).contains(MARK),
+                    expected != translated
+                );
             }
         }
     }

@@ -9,6 +9,7 @@
 //!
 //! So a target that refuses everything makes no dead letters, and one bad message does not block its lane.
 
+mod head;
 mod health;
 mod pace;
 mod rest;
@@ -21,6 +22,7 @@ use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use head::Head;
 pub(crate) use health::Health;
 use health::{Success, is_recent};
 use pace::Pace;
@@ -45,7 +47,7 @@ const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
 /// But a target may take long to fail. So the first such witness goes at the latest this many pauses after its rule allows it.
 const PASSING_AFTER: u32 = 4;
 /// A witness is taken just before the next attempt, so it is evidence for this many failures, however long they take.
-const WITNESS_COVERS: u32 = 30;
+const WITNESS_COVERS: u32 = rules::DOUBTED_STRIKES;
 
 /// The end of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,39 +119,6 @@ pub(crate) struct Course {
 enum Passes {
     Others,
     OwnPublisher,
-}
-
-/// What has happened to the attempts that begin with the first message of the lane.
-#[derive(Debug, Default)]
-struct Head {
-    number: u64,
-    pauses: u32,
-    is_target_alive: bool,
-    /// The size of the smallest batch that has failed, and the answer to the latest.
-    failure: Option<(usize, Answer)>,
-    /// When the first one ended.
-    failing_since: Option<Instant>,
-    /// When the latest one began and ended.
-    failed_at: Option<(Instant, Instant)>,
-    /// The size of the latest one, and when the target has first taken another batch between two failures of that size.
-    failed_count: usize,
-    overtaken_at: Option<Instant>,
-    /// A search has begun with one of them.
-    has_split: bool,
-    /// When the message has first failed alone, and how often it was then repeated at once.
-    alone_since: Option<Instant>,
-    repeats: u32,
-    strikes: u32,
-    /// The last witness is evidence up to this strike.
-    covered_strikes: u32,
-    /// How many more witnesses may go before the next pause.
-    witnesses: u32,
-    /// One of its own publisher has gone since its last attempt.
-    has_passed: bool,
-    /// The time that witnesses of its own publisher may take, what they have taken, and what the next one will take.
-    passing_max: Duration,
-    passing: Duration,
-    took: Duration,
 }
 
 impl Course {
@@ -352,11 +321,13 @@ impl Course {
             health.handle_failed();
         }
         self.head.note_failure(attempt, health);
+        self.head.has_company |=
+            self.is_last_a_flake || health.failing() > 1 || !self.failed_witnesses.is_empty();
         if answer == Answer::TimedOut && count > 1 {
             self.pace.handle_timeout(count);
             return Next::Pause(self.pause());
         }
-        let rule = Rule::of(answer, health, self.head.alone_since, attempt.ended);
+        let rule = Rule::of(answer, health, &self.head, attempt.ended);
         let is_short = |since: Instant| attempt.ended - since < rule.patience;
         let must_wait = self.head.failing_since.is_some_and(is_short);
         // The target may have shown only now that good batches wait this long.
@@ -463,20 +434,6 @@ impl Course {
 
     fn pause_for(&mut self, answer: Answer) -> Next {
         Next::Pause(self.pause().max(answer.asked_pause()))
-    }
-}
-
-impl Head {
-    fn note_failure(&mut self, attempt: &Attempt, health: &Health) {
-        let before = self.failed_at.replace((attempt.began, attempt.ended));
-        let least = self.failure.map_or(usize::MAX, |(least, _)| least);
-        if attempt.count < std::mem::replace(&mut self.failed_count, attempt.count) {
-            self.overtaken_at = None;
-        } else if before.is_some_and(|(_, ended)| health.has_taken(ended..attempt.began)) {
-            self.overtaken_at.get_or_insert(attempt.began);
-        }
-        self.failing_since.get_or_insert(attempt.ended);
-        self.failure = Some((least.min(attempt.count), attempt.answer));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::health::is_recent;
-use super::{Answer, Health};
+use super::{Answer, Head, Health};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rule {
@@ -72,6 +72,8 @@ const FAMILIAR_AND_FLAKY: Rule = Rule {
     ..FAMILIAR
 };
 const SHORT_FLAKE_MAX: Duration = Duration::from_millis(500);
+/// Other messages have failed too. Other nodes may get all requests that the target allows, so that this one has seen no flake yet.
+pub(super) const DOUBTED_STRIKES: u32 = 60;
 /// It proves nothing against a message. The batch is still split at last, so that an operator can skip one.
 const THROTTLED: Rule = Rule {
     split_from: 30,
@@ -82,8 +84,8 @@ const THROTTLED: Rule = Rule {
 
 impl Rule {
     /// A flake counts for as long as the same message fails, because its lane can have no further one.
-    pub fn of(answer: Answer, health: &Health, alone_since: Option<Instant>, now: Instant) -> Self {
-        let flake = health.longest_flake(alone_since.unwrap_or(now));
+    pub fn of(answer: Answer, health: &Health, head: &Head, now: Instant) -> Self {
+        let flake = health.longest_flake(head.alone_since.unwrap_or(now));
         let is_familiar = answer != Answer::TimedOut && is_recent(health.buried_at, now);
         // A good batch may wait longer than all before it.
         let patience = flake.unwrap_or_default() * 4;
@@ -98,10 +100,21 @@ impl Rule {
                 pause: flake / 6,
                 ..FAMILIAR_AND_FLAKY
             },
-            (_, Some(_)) => Self { patience, ..FLAKY },
+            (_, Some(_)) => Self { patience, ..FLAKY }.or_doubted(head),
             (Answer::TimedOut, None) => HANGING,
             _ if is_familiar => FAMILIAR,
-            _ => UNEXPLAINED,
+            _ => UNEXPLAINED.or_doubted(head),
         }
+    }
+
+    fn or_doubted(mut self, head: &Head) -> Self {
+        if head.has_company
+            && head
+                .failure
+                .is_some_and(|(_, answer)| answer != Answer::TimedOut)
+        {
+            (self.strikes, self.pause) = (DOUBTED_STRIKES, FLAKY.pause);
+        }
+        self
     }
 }

@@ -373,7 +373,7 @@ fn a_bad_record_is_found_soon_after_an_outage_and_among_random_failures() {
                 true => (answer, ms(2)),
                 false => target(records, now),
             };
-        run(load, ms(33_000), far_end).expect(load, &[(0, 100)]);
+        run(load, ms(if share > 0.0 { 45_000 } else { 33_000 }), far_end).expect(load, &[(0, 100)]);
     }
 }
 
@@ -459,6 +459,46 @@ fn lanes_of_several_nodes_share_a_limit_on_requests_for_long() {
             let mean = lags.sum::<Duration>() / 10;
             assert!(mean.as_secs() < lag_s, "{nodes}, {period_ms}: {mean:?}");
         }
+    }
+}
+
+/// A node that gets few of the requests has seen no flake at first. On a busy machine, answers take long.
+#[test]
+fn the_start_at_a_limit_on_requests_makes_no_dead_letter() {
+    for nodes in [3, 5] {
+        for records in 100..400 {
+            let (mut target, mut rng) = (
+                limiting(Answer::Failed, ms(1_000)),
+                StdRng::seed_from_u64(records),
+            );
+            let far_end =
+                |records: &[Record], now| (target(records, now).0, ms(rng.random_range(1..80)));
+            let load = Load {
+                nodes,
+                ..Load::fleet(records, ms(160))
+            };
+            assert_eq!(
+                run(load, ms(60_000), far_end).dead,
+                [],
+                "{nodes}, {records}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_target_that_is_up_only_for_moments_makes_no_dead_letter() {
+    for up_ms in (400..1_300).step_by(5) {
+        let mut rng = StdRng::seed_from_u64(up_ms);
+        let far_end = |_: &[Record], now: Duration| match now.as_millis() as u64 % 5_000 < up_ms {
+            true => (Answer::Taken, ms(rng.random_range(1..80))),
+            false => (Answer::Failed, ms(rng.random_range(1..80))),
+        };
+        assert_eq!(
+            run(Load::fleet(30, ms(1_600)), ms(60_000), far_end).dead,
+            [],
+            "{up_ms}"
+        );
     }
 }
 

@@ -311,7 +311,6 @@ impl Client {
             None if head.status == StatusCode::TOO_MANY_REQUESTS => {
                 Answer::Throttled(Duration::ZERO)
             }
-            None if head.status == StatusCode::GATEWAY_TIMEOUT => Answer::TimedOut,
             None => Answer::Failed,
         };
         Err(Failure::new(answer, why.trim_end_matches(": ")))

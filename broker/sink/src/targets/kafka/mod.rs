@@ -36,8 +36,8 @@ const PRODUCERS_MAX: usize = 3;
 /// If no answer has been faster than this, the way limits the rate. Then each lane gets a producer.
 const FAR: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// A topic that is unknown for this long is not being created.
-const CREATED_WITHIN: Duration = Duration::from_secs(5);
+/// A topic that a template names may be missing or forbidden for this many timeouts, before its records are at fault.
+const GRACE_TIMEOUTS: u32 = 2;
 
 /// What the producers of a sink on one node share.
 pub(super) struct Kafka {
@@ -105,15 +105,13 @@ impl Kafka {
     ) -> Failure {
         use ResponseError as E;
         // With a template, the record has chosen its topic.
-        let grace = match error {
-            E::TopicAuthorizationFailed => Some(Duration::ZERO),
-            E::UnknownTopicOrPartition if partition.is_none() => Some(CREATED_WITHIN),
-            _ => None,
+        let is_closed = error == E::TopicAuthorizationFailed
+            || error == E::UnknownTopicOrPartition && partition.is_none();
+        let is_of_place = is_closed && self.topic_template.is_some();
+        let of_topic = match is_of_place {
+            true => (self.topics).handle_closed(topic, self.timeout * GRACE_TIMEOUTS),
+            false => Answer::Away,
         };
-        let of_topic = (grace.filter(|_| self.topic_template.is_some()))
-            .map_or(Answer::Away, |grace| {
-                self.topics.handle_closed(topic, grace)
-            });
         let (answer, hint) = match error {
             E::MessageTooLarge | E::RecordListTooLarge => {
                 (Answer::Refused, ": see `max.message.bytes` of the topic")
@@ -138,7 +136,7 @@ impl Kafka {
         let partition = partition.map_or(String::new(), |number| format!(", partition {number}"));
         let detail = detail.map_or(String::new(), |text| format!(" ({text})"));
         Failure {
-            is_of_place: of_topic != Answer::Away,
+            is_of_place,
             ..Failure::new(
                 answer,
                 format!("topic {topic}{partition}: {error:?}{hint}{detail}"),

@@ -12,8 +12,8 @@ use crate::course::Answer;
 
 /// Leaders are asked for again after this time, to find new partitions.
 const LEADERS_FOR: Duration = Duration::from_secs(60);
-/// A topic that has taken records is only away for this long, when it is missing or forbidden. An operator may be making it anew.
-const RETURNS_WITHIN: Duration = Duration::from_secs(120);
+/// A change that closes all topics reaches all brokers within this time.
+const CLOSE_TOGETHER: Duration = Duration::from_secs(1);
 /// A template may name any number of topics. More than these are asked for again.
 const TOPICS_MAX: usize = 10_000;
 
@@ -30,7 +30,6 @@ pub(super) struct Topics {
 #[derive(Default)]
 struct Known {
     leaders: Option<(Leaders, Instant)>,
-    has_stored: bool,
     closed_since: Option<Instant>,
 }
 
@@ -57,25 +56,16 @@ impl Topics {
 
     pub fn handle_stored(&self, topic: &str) {
         *self.stored_at.lock() = Some(Instant::now());
-        self.with(topic, |known| {
-            (known.has_stored, known.closed_since) = (true, None)
-        });
+        self.with(topic, |known| known.closed_since = None);
     }
 
-    /// What a missing or forbidden topic says about its records. One that has never taken a record gets only `grace`.
+    /// What a missing or forbidden topic says about its records. For `grace` it is only away: the brokers or an operator may be making it.
     pub fn handle_closed(&self, topic: &str, grace: Duration) -> Answer {
-        let lasts_from = self.with(topic, |known| {
-            let since = known.closed_since.get_or_insert_with(Instant::now);
-            *since
-                + if known.has_stored {
-                    RETURNS_WITHIN
-                } else {
-                    grace
-                }
-        });
-        if Instant::now() < lasts_from {
+        let since = |known: &mut Known| *known.closed_since.get_or_insert_with(Instant::now);
+        let since = self.with(topic, since);
+        if since.elapsed() < grace {
             Answer::Away
-        } else if *self.stored_at.lock() > Some(lasts_from) {
+        } else if *self.stored_at.lock() > Some(since + CLOSE_TOGETHER) {
             Answer::Unsendable
         } else {
             Answer::Failed
@@ -96,15 +86,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_topic_that_has_taken_records_gets_time_to_return() {
-        let (topics, grace) = (Topics::default(), Duration::from_secs(5));
-        let answers = || ["new", "old"].map(|name| topics.handle_closed(name, grace));
-        topics.handle_stored("old");
-        assert_eq!(answers(), [Answer::Away, Answer::Away]);
+    async fn records_of_a_closed_topic_are_refused_after_its_grace_if_others_have_worked() {
+        let (topics, grace) = (Topics::default(), Duration::from_secs(60));
+        assert_eq!(topics.handle_closed("a", grace), Answer::Away);
+        topics.handle_stored("b");
         tokio::time::sleep(2 * grace).await;
-        assert_eq!(answers(), [Answer::Failed, Answer::Away]);
-        topics.handle_stored("other");
-        tokio::time::sleep(RETURNS_WITHIN).await;
-        assert_eq!(answers(), [Answer::Unsendable, Answer::Failed]);
+        assert_eq!(topics.handle_closed("a", grace), Answer::Failed);
+        topics.handle_stored("b");
+        assert_eq!(topics.handle_closed("a", grace), Answer::Unsendable);
+        topics.handle_stored("a");
+        assert_eq!(topics.handle_closed("a", grace), Answer::Away);
     }
 }

@@ -1,8 +1,9 @@
 //! Makes sure that a committed batch is stored: on the disk, and at the synchronous standbys.
 //!
 //! A commit waits for those only with the right settings, and only if it has written to the log. A repeat may write nothing, although
-//! its first attempt has reached no standby. So a *fence* follows each batch. Its commit waits for all that the log holds before it.
-//! It is a statement of its own, because PgBouncer's statement mode and a procedure that commits allow no transaction around a batch.
+//! its first attempt has reached no standby. So each batch has a *fence*. Its commit waits for all that the log holds before it.
+//! After a user's statement it is one of its own, because PgBouncer's statement mode and a procedure that commits allow no transaction
+//! around both.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -44,6 +45,11 @@ pub(super) async fn obstacle(client: &Client) -> Result<Option<Error>, Error> {
             Ok(Some(error))
         }
     }
+}
+
+/// Adds the fence to `INSERT ... SELECT`, which saves a commit.
+pub(super) fn within(insert: &str) -> String {
+    format!("WITH fence AS ({FENCE}) {insert} WHERE EXISTS (SELECT FROM fence)")
 }
 
 pub(super) async fn run(client: &Client) -> Result<(), Error> {

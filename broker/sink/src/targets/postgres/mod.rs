@@ -200,15 +200,18 @@ impl Session {
         {
             return Err("the server does not match `target_session_attrs`".into());
         }
-        match self.database.table.clone() {
-            Some(table) => self.check_table(&table).await,
-            None => self.check_statement().await,
+        let key = match self.database.table.clone() {
+            Some(table) => self.check_table(&table).await.map(Some),
+            None => self.check_statement().await.map(|()| None),
         }
         .map_err(explain)?;
         self.without_fence = fence::obstacle(&self.client)
             .await
             .map_err(explain)?
             .map(explain);
+        if let (Some(table), Some(key), None) = (&self.database.table, key, &self.without_fence) {
+            self.statement = ignoring_repeats(&fence::within(&insert_into(table)), key);
+        }
         if let Some(why) = &self.without_fence {
             self.database.warned.call_once(|| {
                 warn!(server = %self.server, why, "a sink cannot call `pg_logical_emit_message`, so a failover of its database may lose a repeated batch");
@@ -237,11 +240,10 @@ impl Session {
         }
     }
 
-    /// Creates a missing table, and finds the statement for it.
-    async fn check_table(&mut self, table: &str) -> Result<(), tokio_postgres::Error> {
-        let insert =
-            |key: &str| format!("INSERT INTO {table} {ROWS} ON CONFLICT ({key}) DO NOTHING");
-        self.statement = insert(KEYS[0]);
+    /// Creates a missing table, and finds its key.
+    async fn check_table(&mut self, table: &str) -> Result<&'static str, tokio_postgres::Error> {
+        let mut key = KEYS[0];
+        self.statement = ignoring_repeats(&insert_into(table), key);
         let mut created = Ok(());
         match self.execute(b"[]").await {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {
@@ -250,11 +252,13 @@ impl Session {
                 created = self.client.batch_execute(&create).await;
             }
             Err(error) if error.code() == Some(&SqlState::INVALID_COLUMN_REFERENCE) => {
-                self.statement = insert(KEYS[1]);
+                key = KEYS[1];
+                self.statement = ignoring_repeats(&insert_into(table), key);
             }
-            tried => return tried,
+            tried => return tried.map(|()| key),
         }
-        (self.execute(b"[]").await).map_err(|error| created.err().unwrap_or(error))
+        (self.execute(b"[]").await).map_err(|error| created.err().unwrap_or(error))?;
+        Ok(key)
     }
 
     async fn store(&mut self, items: &mut [Item]) -> Result<(), Failure> {
@@ -263,7 +267,7 @@ impl Session {
         self.is_busy = true;
         let mut result = (self.execute(&array_of(items.iter())).await)
             .map_err(|error| Failure::new(answer_of(&error), explained(&error)));
-        if result.is_ok() && self.without_fence.is_none() {
+        if result.is_ok() && self.without_fence.is_none() && self.database.table.is_none() {
             result =
                 (fence::run(&self.client).await).map_err(|error| Failure::away(explained(&error)));
         }
@@ -351,6 +355,14 @@ impl ToSql for Json<'_> {
     }
 
     to_sql_checked!();
+}
+
+fn insert_into(table: &str) -> String {
+    format!("INSERT INTO {table} {ROWS}")
+}
+
+fn ignoring_repeats(insert: &str, key: &str) -> String {
+    format!("{insert} ON CONFLICT ({key}) DO NOTHING")
 }
 
 /// Tells whether the class of an error points at the records: an upsert that meets a row twice, bad data, a constraint, or a limit.

@@ -3,6 +3,9 @@
 //! Each pump begins at the first unsettled message, and goes on only after a success. So first arrivals are in order, even while
 //! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
+mod burial;
+mod witness;
+
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use flotte_cluster::handle::{Cluster, LaneView, QueueWatcher, QueuedCopy, Refused, SinkLane};
 use flotte_cluster::sinks::Sink;
 use flotte_cluster::wire::{AdvanceLane, Fate, SettledRun};
-use futures::future::{BoxFuture, OptionFuture, try_join_all};
+use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::{Notify, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -27,9 +30,6 @@ use crate::targets::{Failure, shortened};
 
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;
-/// A lane that needs a witness claims up to this much. A claim stays in memory.
-const WITNESSES_MAX: u64 = 5_000;
-const WITNESS_BYTES_MAX: u64 = 64 << 20;
 /// The longest wait for the attempts of other lanes.
 const TURN_WITHIN: Duration = Duration::from_secs(2);
 /// Outcomes wait this long for the next claim, to share its commit.
@@ -40,8 +40,6 @@ const GRACE: Duration = Duration::from_secs(2);
 const REQUESTS_WITHIN: Duration = Duration::from_secs(1);
 /// A longer pause for a quota shows in the state of the sink.
 const QUIET_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How often a lane looks whether the dead letters have room. It waits this long again for each MiB of its letter.
-const ROOM_EVERY: Duration = Duration::from_secs(1);
 
 /// What a pump is started with.
 pub(crate) struct Assignment {
@@ -143,35 +141,6 @@ impl Assignment {
 
     fn report(&self, error: String) {
         self.outages.begin(&self.sink, &self.lane.id, error, None);
-    }
-
-    /// Stores dead letters. The lane waits while they have no room, so no message is lost.
-    async fn bury(&self, mut letters: Vec<Stamped>) -> Result<(), Refused> {
-        let mut count = letters.len();
-        while let Some(first) = letters.first() {
-            self.outages.warn(
-                &self.sink,
-                "a sink has new dead letters: see `flotte ctl sinks dead`",
-                &first.stamp.reason,
-            );
-            let dead = self.cluster.sink_lane(self.sink.dead_lane())?;
-            let pause = ROOM_EVERY * (1 + (first.message.payload.len() >> 20) as u32);
-            let added = letters
-                .iter()
-                .take(count)
-                .map(|one| dead.add(&self.lane, one.message.clone(), one.stamp.to_bytes()));
-            let added = try_join_all(Vec::from_iter(added)).await?;
-            let mut results = added.iter();
-            letters.retain(|_| results.next() != Some(&true));
-            count = letters.len();
-            if added.contains(&false) {
-                self.report("there is no room for more dead letters: resend or drop them, or raise `queue_max_bytes`".into());
-                // A refused letter goes through the log too, so try only one.
-                count = 1;
-                sleep(pause).await;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -283,7 +252,7 @@ impl<'a> Pump<'a> {
             .is_some_and(|one| one.skip.is_cancelled())
         {
             let reason = format!("an operator has skipped it: {}", self.why);
-            return self.bury_first(&reason, 1).await;
+            return self.bury_first(&reason).await;
         }
         let bytes_max = self.plan.settings.batch_max_bytes.into();
         let mut next = self
@@ -302,19 +271,12 @@ impl<'a> Pump<'a> {
         match next {
             Next::Pause(pause) => {
                 self.wait(pause).await;
-                // Another publisher may wait behind a long run of bad messages.
-                if self.course.is_stuck() {
+                // Another publisher may wait behind a long run of bad messages, or behind those for a closed place.
+                if self.course.is_stuck() || self.is_of_place {
                     self.claim_witnesses().await?;
                 }
             }
-            Next::Bury => {
-                let count = if self.is_of_place {
-                    WITNESSES_MAX as usize
-                } else {
-                    1
-                };
-                self.bury_first(&self.why.clone(), count).await?;
-            }
+            Next::Bury => self.bury_first(&self.why.clone()).await?,
             Next::Batch | Next::Witness => {}
         }
         Ok(())
@@ -417,71 +379,6 @@ impl<'a> Pump<'a> {
         batch
             .map_err(|error| self.why = format!("cannot read the queue: {error}"))
             .ok()
-    }
-
-    async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
-        let claimed_end = |lane: &SinkLane| lane.view().map_or(0, |view| view.claimed_end);
-        let lane = &self.assignment.lane;
-        Ok(match self.choose_witness(claimed_end(lane)) {
-            None if self.claim_witnesses().await? => self.choose_witness(claimed_end(lane)),
-            found => found,
-        })
-    }
-
-    /// Returns whether the claim may have grown. No limit drops a claimed message, so half of a small queue stays unclaimed. Refused
-    /// messages need no such room, because they leave a full lane.
-    async fn claim_witnesses(&mut self) -> Result<bool, Refused> {
-        let lane = &self.assignment.lane;
-        let Some(view) = lane.view().filter(|_| self.claims()) else {
-            return Ok(false);
-        };
-        let part = if self.course.is_refused() { 1 } else { 2 };
-        let claim_messages = (u64::from(view.limits.messages) / part).clamp(2, WITNESSES_MAX);
-        let may_grow = view.claimed_end < view.end.min(view.first + claim_messages);
-        if may_grow {
-            let command = AdvanceLane {
-                claim_messages,
-                claim_bytes: WITNESS_BYTES_MAX.min(view.limits.bytes / part),
-                ..self.advance(0)
-            };
-            lane.advance(command).await?;
-        }
-        Ok(may_grow)
-    }
-
-    fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
-        let count = claimed_end.saturating_sub(self.next) as usize;
-        let copies = self.waiting(count, u64::MAX, claimed_end);
-        let publishers = copies.iter().map(|copy| {
-            let head = copy
-                .message
-                .as_deref()
-                .and_then(|stored| Stamped::head_of(stored).ok());
-            (copy.sequence, head.map(|one| one.stamp.client))
-        });
-        let chosen = self.course.choose_witness(publishers)?;
-        copies.into_iter().find(|copy| copy.sequence == chosen)
-    }
-
-    /// Makes dead letters of the first message, and of those with its place among the first `count`.
-    async fn bury_first(&mut self, reason: &str, count: usize) -> Result<(), Refused> {
-        self.suspect = None;
-        let claimed_end = self
-            .assignment
-            .lane
-            .view()
-            .map_or(0, |view| view.claimed_end);
-        let first = self.waiting(
-            count,
-            self.plan.settings.batch_max_bytes.into(),
-            claimed_end,
-        );
-        let Some(mut batch) = self.batch_of(&first) else {
-            return Ok(());
-        };
-        batch.refuse(reason);
-        self.course.handle_buried();
-        self.finish(batch).await
     }
 
     /// Stores the dead letters of a batch, and settles it.

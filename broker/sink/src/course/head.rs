@@ -1,0 +1,54 @@
+//! What a lane remembers about its first message.
+
+use std::time::{Duration, Instant};
+
+use super::{Answer, Attempt, Health};
+
+/// What has happened to the attempts that begin with the first message of the lane.
+#[derive(Debug, Default)]
+pub(super) struct Head {
+    pub number: u64,
+    pub pauses: u32,
+    pub is_target_alive: bool,
+    /// The size of the smallest batch that has failed, and the answer to the latest.
+    pub failure: Option<(usize, Answer)>,
+    /// When the first one ended.
+    pub failing_since: Option<Instant>,
+    /// When the latest one began and ended.
+    pub failed_at: Option<(Instant, Instant)>,
+    /// The size of the latest one, and when the target has first taken another batch between two failures of that size.
+    pub failed_count: usize,
+    pub overtaken_at: Option<Instant>,
+    /// A search has begun with one of them.
+    pub has_split: bool,
+    /// The batch before them, a witness or a batch of another lane has failed too.
+    pub has_company: bool,
+    /// When the message has first failed alone, and how often it was then repeated at once.
+    pub alone_since: Option<Instant>,
+    pub repeats: u32,
+    pub strikes: u32,
+    /// The last witness is evidence up to this strike.
+    pub covered_strikes: u32,
+    /// How many more witnesses may go before the next pause.
+    pub witnesses: u32,
+    /// One of its own publisher has gone since its last attempt.
+    pub has_passed: bool,
+    /// The time that witnesses of its own publisher may take, what they have taken, and what the next one will take.
+    pub passing_max: Duration,
+    pub passing: Duration,
+    pub took: Duration,
+}
+
+impl Head {
+    pub fn note_failure(&mut self, attempt: &Attempt, health: &Health) {
+        let before = self.failed_at.replace((attempt.began, attempt.ended));
+        let least = self.failure.map_or(usize::MAX, |(least, _)| least);
+        if attempt.count < std::mem::replace(&mut self.failed_count, attempt.count) {
+            self.overtaken_at = None;
+        } else if before.is_some_and(|(_, ended)| health.has_taken(ended..attempt.began)) {
+            self.overtaken_at.get_or_insert(attempt.began);
+        }
+        self.failing_since.get_or_insert(attempt.ended);
+        self.failure = Some((least.min(attempt.count), attempt.answer));
+    }
+}

@@ -1,0 +1,57 @@
+//! Finds a later message that a lane can send ahead, and claims enough messages for that.
+
+use flotte_cluster::handle::{QueuedCopy, Refused, SinkLane};
+use flotte_cluster::wire::AdvanceLane;
+
+use super::Pump;
+use crate::record::Stamped;
+
+/// A lane that needs a witness claims up to this much. A claim stays in memory.
+pub(super) const WITNESSES_MAX: u64 = 5_000;
+const WITNESS_BYTES_MAX: u64 = 64 << 20;
+
+impl Pump<'_> {
+    pub(super) async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
+        let claimed_end = |lane: &SinkLane| lane.view().map_or(0, |view| view.claimed_end);
+        let lane = &self.assignment.lane;
+        Ok(match self.choose_witness(claimed_end(lane)) {
+            None if self.claim_witnesses().await? => self.choose_witness(claimed_end(lane)),
+            found => found,
+        })
+    }
+
+    /// Returns whether the claim may have grown. No limit drops a claimed message, so half of a small queue stays unclaimed. Refused
+    /// messages need no such room, because they leave a full lane.
+    pub(super) async fn claim_witnesses(&mut self) -> Result<bool, Refused> {
+        let lane = &self.assignment.lane;
+        let Some(view) = lane.view().filter(|_| self.claims()) else {
+            return Ok(false);
+        };
+        let part = if self.course.is_refused() { 1 } else { 2 };
+        let claim_messages = (u64::from(view.limits.messages) / part).clamp(2, WITNESSES_MAX);
+        let may_grow = view.claimed_end < view.end.min(view.first + claim_messages);
+        if may_grow {
+            let command = AdvanceLane {
+                claim_messages,
+                claim_bytes: WITNESS_BYTES_MAX.min(view.limits.bytes / part),
+                ..self.advance(0)
+            };
+            lane.advance(command).await?;
+        }
+        Ok(may_grow)
+    }
+
+    fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
+        let count = claimed_end.saturating_sub(self.next) as usize;
+        let copies = self.waiting(count, u64::MAX, claimed_end);
+        let publishers = copies.iter().map(|copy| {
+            let head = copy
+                .message
+                .as_deref()
+                .and_then(|stored| Stamped::head_of(stored).ok());
+            (copy.sequence, head.map(|one| one.stamp.client))
+        });
+        let chosen = self.course.choose_witness(publishers)?;
+        copies.into_iter().find(|copy| copy.sequence == chosen)
+    }
+}
