@@ -23,6 +23,8 @@ pub(super) struct Head {
     pub has_split: bool,
     /// The batch before them, a witness or a batch of another lane has failed too.
     pub has_company: bool,
+    /// That was a message of another publisher.
+    pub fails_with_others: bool,
     /// When the message has first failed alone, and how often it was then repeated at once.
     pub alone_since: Option<Instant>,
     pub repeats: u32,

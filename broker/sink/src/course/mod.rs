@@ -46,6 +46,8 @@ const PASSING_PART: u32 = 100;
 const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
 /// But a target may take long to fail. So the first such witness goes at the latest this many pauses after its rule allows it.
 const PASSING_AFTER: u32 = 4;
+/// While other publishers fail too, the target is the likely cause. So no such witness goes for this long, except after a refusal.
+const OUTAGE_LIKELY_FOR: Duration = Duration::from_secs(60);
 /// A witness is taken just before the next attempt, so it is evidence for this many failures, however long they take.
 const WITNESS_COVERS: u32 = rules::DOUBTED_STRIKES;
 
@@ -321,6 +323,7 @@ impl Course {
             health.handle_failed();
         }
         self.head.note_failure(attempt, health);
+        self.head.fails_with_others |= health.failing() > 1;
         self.head.has_company |=
             self.is_last_a_flake || health.failing() > 1 || !self.failed_witnesses.is_empty();
         if answer == Answer::TimedOut && count > 1 {
@@ -396,6 +399,9 @@ impl Course {
         );
         head.passing_max = match rule.passing_from {
             0 => (part + PASSING_AT_ONCE) / lanes + head.took,
+            _ if head.fails_with_others && attempt.ended - since < OUTAGE_LIKELY_FOR => {
+                Duration::ZERO
+            }
             from if head.pauses >= from + PASSING_AFTER => (part / lanes).max(head.took * 3 / 2),
             from if head.pauses >= from => part / lanes,
             _ => Duration::ZERO,
@@ -421,8 +427,9 @@ impl Course {
         }
         self.failed_witnesses
             .insert(*attempt.numbers.start(), attempt.ended);
-        if passes == Passes::OwnPublisher {
-            self.head.passing += attempt.took();
+        match passes {
+            Passes::OwnPublisher => self.head.passing += attempt.took(),
+            Passes::Others => self.head.fails_with_others = true,
         }
         self.head.witnesses -= 1;
         if self.head.witnesses > 0 {

@@ -464,7 +464,8 @@ fn lanes_of_several_nodes_share_a_limit_on_requests_for_long() {
 
 /// A node that gets few of the requests has seen no flake at first. On a busy machine, answers take long.
 #[test]
-fn the_start_at_a_limit_on_requests_makes_no_dead_letter() {
+fn the_start_at_a_limit_on_requests_makes_no_dead_letter_and_rarely_changes_the_order() {
+    let mut swapped = 0;
     for nodes in [3, 5] {
         for records in 100..400 {
             let (mut target, mut rng) = (
@@ -477,13 +478,12 @@ fn the_start_at_a_limit_on_requests_makes_no_dead_letter() {
                 nodes,
                 ..Load::fleet(records, ms(160))
             };
-            assert_eq!(
-                run(load, ms(60_000), far_end).dead,
-                [],
-                "{nodes}, {records}"
-            );
+            let outcome = run(load, ms(300_000), far_end);
+            assert_eq!(outcome.dead, [], "{nodes}, {records}");
+            swapped += u32::from(!outcome.is_in_order(load));
         }
     }
+    assert!(swapped <= 6, "{swapped} of 600");
 }
 
 #[test]
