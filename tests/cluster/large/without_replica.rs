@@ -514,18 +514,18 @@ async fn a_worker_gets_jobs_while_a_replica_is_copied_to_its_node() {
             .await;
     }
     let copied = applied(&first);
+    // The link needs at least 12 seconds for the ballast, however fast the machine is.
     let (said, code) = ctl(
         first.admin(),
-        &["reshape", "--replication-factor", "3", "--yes"],
+        &["reshape", "--replication-factor", "3", "--no-wait"],
     );
     assert_eq!(code, Some(0), "{said}");
-    until_blocking(START_LIMIT, "the empty replica", || {
-        admin::metric(third.admin(), APPLIED)
-    });
+    let is_copying = || {
+        let index = || admin::metric(third.admin(), APPLIED);
+        until_blocking(START_LIMIT, "the new replica", index) < copied
+    };
+    assert!(is_copying(), "the copy has ended before the jobs");
     publish_numbers(&mut backend, "jobs", 0..3).await;
     assert_eq!(numbers(&take(&mut worker, 3).await), [0, 1, 2]);
-    assert!(
-        applied(&third) < copied,
-        "the jobs have waited for the copy"
-    );
+    assert!(is_copying(), "the jobs have waited for the copy");
 }
