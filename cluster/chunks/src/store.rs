@@ -257,14 +257,7 @@ impl ChunkStore {
     /// Verifies about `bytes` of the files behind `after`. Returns where to go on, or `None` at the end. Blocks.
     pub fn scrub(&self, mut after: Option<ChunkId>, mut bytes: u64) -> Option<ChunkId> {
         while bytes > 0 {
-            let file = self
-                .index
-                .lock()
-                .files
-                .range((after.map_or(Unbounded, Excluded), Unbounded))
-                .next()?
-                .1
-                .clone();
+            let file = self.index.lock().next_to_scrub(after)?.clone();
             // Damage is noted by the read. Other errors show when the file is needed.
             let _ = file.scrub();
             (after, bytes) = (
@@ -319,6 +312,13 @@ impl ChunkStore {
 }
 
 impl Index {
+    /// Leaves out the files that wait for their deletion. A read holds a file, which would start that wait again.
+    fn next_to_scrub(&self, after: Option<ChunkId>) -> Option<&ChunkFile> {
+        let range = (after.map_or(Unbounded, Excluded), Unbounded);
+        let mut files = self.files.range(range).map(|(_, file)| file);
+        files.find(|file| !self.lingering.contains_key(&file.id()))
+    }
+
     fn is_unused(&self, file: &ChunkFile, now: Instant) -> bool {
         let group = file.id().group;
         file.holders() == 0

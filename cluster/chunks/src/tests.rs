@@ -56,6 +56,16 @@ fn a_file_stays_while_a_handle_or_the_newest_snapshot_has_it() {
 }
 
 #[test]
+fn the_scrub_leaves_out_a_file_that_waits_for_its_deletion() {
+    let dir = tempdir().unwrap();
+    let store = open(dir.path(), false);
+    let (unused, held) = (written(&store, 1).id(), written(&store, 2));
+    store.collect_beyond(1 << 20);
+    assert!(path(dir.path(), unused).exists());
+    assert_eq!(store.scrub(None, 1), Some(held.id()));
+}
+
+#[test]
 fn a_start_deletes_nothing_that_an_unread_snapshot_or_a_transfer_may_need() {
     let dir = tempdir().unwrap();
     let id = written(&open(dir.path(), false), 1).id();
