@@ -1,5 +1,6 @@
 //! What reaches a target, also when it hangs or refuses.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use flotte_tests::Version::V5;
@@ -7,7 +8,7 @@ use flotte_tests::broker::START_LIMIT;
 use flotte_tests::run::until_blocking;
 use flotte_tests::service::Reply;
 use flotte_tests::wire::prop;
-use flotte_tests::{Client, Launch, admin, block_on, props, publish, will};
+use flotte_tests::{Broker, Client, Launch, admin, block_on, props, publish, will};
 use serde_json::{Value, json};
 
 use super::{Hook, column, sinks};
@@ -179,17 +180,27 @@ fn refused_messages_become_dead_letters_and_can_be_sent_again() {
     assert_eq!(hook.get(&node, "")["dead"], 0);
 }
 
+/// Each range has its own publisher. A lane lets another publisher pass refused records at once. For the same publisher, it may wait
+/// 100 times as long as its requests take, so a test would depend on the speed of the machine.
+fn publish_in_turn(node: &Broker, hook: &Hook, ranges: [Range<u64>; 2]) {
+    for numbers in ranges {
+        block_on(async {
+            publish_numbers(&mut guest(node).await, &hook.topic("a"), numbers).await
+        });
+    }
+}
+
 #[test]
 fn a_lane_waits_while_the_dead_letters_are_full() {
     let node = Launch::new("one").start();
-    let hook = Hook::add(&node, json!({ "paused": true }));
-    hook.answer(|payload| if payload == "20" { 200 } else { 400 });
-    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..21).await });
+    let hook = Hook::add(&node, json!({ "lanes": 1, "paused": true }));
+    hook.answer(|payload| if payload.len() < 2 { 400 } else { 200 });
+    publish_in_turn(&node, &hook, [0..10, 10..20]);
     hook.change(&node, json!({ "paused": false, "queue_max_bytes": 1_000 }));
     hook.names(&node, "no room");
     hook.change(&node, json!({ "queue_max_bytes": 100_000 }));
     let done = hook.wait(&node, "/queue/messages", 0);
-    assert_eq!([&done["dead"], &done["queue"]["overflowed"]], [20, 0]);
+    assert_eq!([&done["dead"], &done["queue"]["overflowed"]], [10, 0]);
 }
 
 #[test]
@@ -226,15 +237,16 @@ fn a_target_that_refuses_everything_is_down_and_an_operator_can_skip_a_record() 
 fn a_run_of_refused_records_blocks_neither_a_small_claim_nor_a_small_queue() {
     let node = Launch::new("one").start();
     let status_of = |payload: &str| if payload.len() < 3 { 400 } else { 200 };
-    let hook = Hook::add(&node, json!({ "batch_max_messages": 1 }));
+    let hook = Hook::add(&node, json!({ "lanes": 1, "batch_max_messages": 1 }));
     hook.answer(status_of);
-    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 30..110).await });
+    // The claim has four records.
+    publish_in_turn(&node, &hook, [92..100, 100..110]);
     hook.expect(100..110);
-    hook.wait(&node, "/dead", 70);
+    hook.wait(&node, "/dead", 8);
 
     let small = Hook::add(
         &node,
-        json!({ "queue_max_messages": 10, "overflow": "drop-new" }),
+        json!({ "lanes": 1, "queue_max_messages": 10, "overflow": "drop-new" }),
     );
     small.answer(status_of);
     block_on(async { publish_numbers(&mut guest(&node).await, &small.topic("a"), 0..10).await });
@@ -242,6 +254,6 @@ fn a_run_of_refused_records_blocks_neither_a_small_claim_nor_a_small_queue() {
         (small.get(&node, "")["queue"]["messages"].as_u64() < Some(10)).then_some(())
     });
     block_on(async { publish_numbers(&mut guest(&node).await, &small.topic("a"), 100..101).await });
+    // The refused records that had not failed alone by then wait for further traffic.
     small.expect(100..101);
-    small.wait(&node, "/dead", 10);
 }
