@@ -25,7 +25,13 @@ pub async fn probe_quorums(node: Arc<Node>) {
     let mut failed: Vec<(GroupId, u32)> = Vec::new();
     loop {
         rounds.tick().await;
-        let probes = suspects(&node).into_iter().map(|(group, holders)| {
+        let mut suspects = suspects(&node);
+        // A node without a lease may be cut off itself. It finds no new loss, but a lost group is back only once it answers.
+        if !node.lease.held() {
+            let lost = node.without_quorum.lock();
+            suspects.retain(|group, _| lost.contains(group));
+        }
+        let probes = suspects.into_iter().map(|(group, holders)| {
             let node = &node;
             async move { (!has_quorum(node, group, holders).await).then_some(group) }
         });
@@ -40,10 +46,6 @@ pub async fn probe_quorums(node: Arc<Node>) {
 
 /// The groups that may have no quorum, each with the nodes that may lead it.
 fn suspects(node: &Node) -> BTreeMap<GroupId, Vec<NodeId>> {
-    // A node without a lease may be cut off itself.
-    if !node.lease.held() {
-        return BTreeMap::new();
-    }
     let meta = node.meta.read();
     let is_there = |id: &NodeId| {
         let is_up = meta.members().get(id).is_some_and(|member| member.up);
