@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotte_proto::envelope::Body;
 use flotte_proto::{ControlFrame, Envelope};
@@ -11,17 +11,17 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use super::inbox::Inbox;
 use super::network::{Shared, chain};
-use super::outbox::{Outbox, PushError};
+use super::outbox::{LARGE_FROM, Outbox, PushError};
 use super::{CallError, PeerIdentity, Priority, UNKNOWN_REQUEST};
 
-/// Limit for the bytes of bulk requests in flight: 42 ms on a 100 Mbit/s link. A larger request is sent alone.
+/// Limit for the bytes of large bulk requests without a response: 42 ms on a 100 Mbit/s link. A larger request is sent alone.
 const BULK_BYTES_MAX: usize = 512 << 10;
-/// Smaller requests cause no delay and are not counted, so a CONNECT in an idle group does not wait for other groups' payloads.
-const BULK_BYTES_MIN: usize = 2 << 10;
 
 /// A call in flight.
 #[derive(Debug)]
@@ -52,6 +52,8 @@ pub struct Session {
     heard: AtomicBool,
     /// When the last response came.
     pub heard_at: Mutex<Instant>,
+    /// Number of pieces of responses so far.
+    pieces: AtomicU64,
 }
 
 impl Session {
@@ -68,6 +70,7 @@ impl Session {
             asked: AtomicBool::new(false),
             heard: AtomicBool::new(true),
             heard_at: Mutex::new(Instant::now()),
+            pieces: AtomicU64::new(0),
         }
     }
 
@@ -80,7 +83,7 @@ impl Session {
         self.asked.store(true, Ordering::Relaxed);
         let _bulk = match priority {
             Priority::Bulk => self.bulk_permit(envelope.encoded_len()).await?,
-            Priority::Now | Priority::MayWait => None,
+            Priority::Now | Priority::MayWait | Priority::InOrder => None,
         };
         let permit = Arc::clone(&self.permits)
             .acquire_owned()
@@ -100,26 +103,37 @@ impl Session {
             _permit: permit,
         };
         envelope.call = call;
-        match self.outbox.push(envelope).await {
+        match self.outbox.push(envelope, priority).await {
             Ok(()) => Ok(answer),
             Err(PushError::Closed) => Err(CallError::Unreachable),
             Err(error @ PushError::TooLarge { .. }) => Err(CallError::Remote(error.to_string())),
         }
     }
 
+    /// A number that changes while large requests go out.
+    pub fn sending(&self) -> u64 {
+        self.outbox.progress()
+    }
+
+    /// A number that changes while responses arrive in pieces.
+    pub fn receiving(&self) -> u64 {
+        self.pieces.load(Ordering::Relaxed)
+    }
+
     /// See [`Network::notify`](super::Network::notify). No call has the number 0, so the response of an older version finds none.
     pub fn notify(&self, body: Body, priority: Priority) -> bool {
         let mut envelope = priority.envelope(0, body);
         envelope.is_notice = true;
-        self.try_push(envelope)
+        self.try_push(envelope, priority)
     }
 
-    fn try_push(&self, envelope: Box<Envelope>) -> bool {
-        tokio::task::unconstrained(self.outbox.push(envelope)).now_or_never() == Some(Ok(()))
+    fn try_push(&self, envelope: Box<Envelope>, priority: Priority) -> bool {
+        tokio::task::unconstrained(self.outbox.push(envelope, priority)).now_or_never()
+            == Some(Ok(()))
     }
 
     async fn bulk_permit(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CallError> {
-        if bytes < BULK_BYTES_MIN {
+        if bytes < LARGE_FROM {
             return Ok(None);
         }
         let permit = Arc::clone(&self.bulk).acquire_many_owned(bytes.min(BULK_BYTES_MAX) as u32);
@@ -131,12 +145,17 @@ impl Session {
         &self,
         shared: &Shared,
         mut answers: Streaming<ControlFrame>,
+        mut inbox: Inbox,
     ) -> String {
         loop {
             match answers.message().await {
                 Ok(Some(frame)) => {
                     shared.journal_ends.handle_frame(&self.peer, frame.synced);
-                    self.answered_all(frame.envelopes);
+                    match inbox.open(frame) {
+                        Ok(envelopes) => self.answered_all(envelopes),
+                        Err(why) => return why,
+                    }
+                    self.pieces.store(inbox.pieces, Ordering::Relaxed);
                 }
                 Ok(None) => return "the peer ended the stream".to_owned(),
                 Err(status) => return chain(&status),
@@ -167,7 +186,7 @@ impl Session {
     /// Sends an empty envelope, which every version answers at once. If the queue is full, a response to any request will do.
     pub fn ping(&self) {
         self.heard.store(false, Ordering::Relaxed);
-        self.try_push(Box::default());
+        self.try_push(Box::default(), Priority::Now);
     }
 
     /// Tells whether the peer answers now. The caller must apply a timeout.
@@ -215,6 +234,23 @@ impl Session {
     /// Resolves once the stream no longer takes requests.
     pub async fn closed(&self) {
         self.outbox.closed().await;
+    }
+}
+
+/// Fails `work` after `limit` without a change of `progress`. On a slow link, a repeat would only take as long again.
+pub(super) async fn unless_stalled<T>(
+    limit: Duration,
+    progress: impl Fn() -> u64,
+    work: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        let before = progress();
+        match timeout(limit, &mut work).await {
+            Ok(result) => return result,
+            Err(_) if progress() == before => return Err(CallError::Timeout),
+            Err(_) => {}
+        }
     }
 }
 
@@ -273,7 +309,7 @@ mod tests {
                 .boxed()
         };
         let first = send(2 * BULK_BYTES_MAX, Priority::Bulk).await.unwrap();
-        let mut second = send(BULK_BYTES_MIN, Priority::Bulk);
+        let mut second = send(LARGE_FROM, Priority::Bulk);
         assert!((&mut second).now_or_never().is_none());
         assert!(send(BULK_BYTES_MAX, Priority::Now).now_or_never().is_some());
         assert!(send(100, Priority::Bulk).now_or_never().is_some());

@@ -168,6 +168,7 @@ impl Identity {
             cluster_level: self.cluster_level.load(Ordering::Relaxed),
             meant_for: 0,
             synced_at_start: *self.synced_at_start.lock(),
+            paces: true,
             process: self.process,
             zone: self.zone.clone(),
             ip: self.ip.map(|ip| ip.to_string()).unwrap_or_default(),

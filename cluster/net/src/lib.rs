@@ -15,16 +15,19 @@ mod diagnosis;
 mod disk_copies;
 mod first_message;
 mod identity;
+mod inbox;
 mod last_ips;
 mod link;
 mod listener;
 mod names;
 mod network;
 mod outbox;
+mod pace;
 mod peer;
 mod pings;
 mod service;
 mod tls;
+mod window;
 
 #[cfg(test)]
 mod tests;
@@ -123,14 +126,16 @@ pub const MEMBERS_MAX: usize = 256;
 /// The suffix of a temporary rejection, which ends once the node has joined. It is not logged as a warning.
 pub const NO_MEMBER_YET: &str = "is no member of this cluster yet";
 
-/// Whether a request may wait for others.
+/// Whether a request may wait for others. Whatever its priority, a large request or response waits for room on the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// The request and its response are sent at once.
     Now,
     /// The request and its response may wait briefly to share a frame with other messages.
     MayWait,
-    /// Like `MayWait`, for payloads. Bulk bytes in flight to a peer are limited, so other requests wait little on a slow link.
+    /// Like `MayWait`, and it never passes another request of this priority.
+    InOrder,
+    /// Like `MayWait`, for replicated payloads. Their bytes without a response are limited.
     Bulk,
 }
 

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::{Channel, Endpoint};
 
+use super::calls::{Session, unless_stalled};
 use super::connector::Connector;
 use super::outbox::{self, Frames, Outbox};
 use super::peer::Peer;
@@ -271,7 +272,20 @@ impl Network {
             .unwrap_or(Err(CallError::Timeout))
     }
 
-    /// Sends a request without waiting for the response. Requests from one task to one peer are sent in call order.
+    /// Like [`call`](Self::call), for a response that may be large. The limit starts again while a slow link brings responses.
+    pub async fn fetch(
+        &self,
+        to: NodeId,
+        request: Body,
+        limit: Duration,
+    ) -> Result<Body, CallError> {
+        let (session, envelope) = (self.session_of(to)?, Priority::Now.envelope(0, request));
+        let call = async { session.send(envelope, Priority::Now).await?.wait().await };
+        unless_stalled(limit, || session.receiving(), call).await
+    }
+
+    /// Queues a request without waiting for the response. The peer gets it before any request that is begun afterwards. The limit
+    /// starts again while a slow link takes requests.
     pub fn send(
         &self,
         to: NodeId,
@@ -281,9 +295,13 @@ impl Network {
     ) -> impl Future<Output = Result<Answer, CallError>> + use<> {
         let (session, envelope) = (self.session_of(to), priority.envelope(0, request));
         async move {
-            timeout(limit, session?.send(envelope, priority))
-                .await
-                .unwrap_or(Err(CallError::Timeout))
+            let session = session?;
+            unless_stalled(
+                limit,
+                || session.sending(),
+                session.send(envelope, priority),
+            )
+            .await
         }
     }
 
@@ -344,7 +362,7 @@ impl Network {
         self.shared.tasks.wait().await;
     }
 
-    pub(super) fn session_of(&self, id: NodeId) -> Result<Arc<super::calls::Session>, CallError> {
+    pub(super) fn session_of(&self, id: NodeId) -> Result<Arc<Session>, CallError> {
         let peers = self.shared.peers.read();
         peers.get(&id).ok_or(CallError::Unreachable)?.session()
     }

@@ -3,6 +3,9 @@
 //!
 //! A frame takes all queued envelopes, up to a size limit, and is sent at once. Only envelopes marked `may_wait` are held back
 //! briefly. So the heartbeats or entries of all groups share a frame, and so do their responses.
+//!
+//! A large envelope enters the queue only while the [`Window`](super::window::Window) has room, in pieces if necessary. Small ones
+//! pass it, so a slow link delays payloads, but no heartbeat and no lease.
 
 use std::fmt;
 use std::pin::Pin;
@@ -11,11 +14,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use flotte_cluster_base::task::TURNS;
-use flotte_proto::{ControlFrame, Envelope};
+use flotte_proto::envelope::Body;
+use flotte_proto::{ControlFrame, Envelope, Hello, Piece};
 use futures::Stream;
 use metrics::{Counter, counter};
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use prost::bytes::Bytes;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::Priority;
+use super::inbox::Inbox;
+use super::pace::Pace;
+
+/// Smaller envelopes pass the large ones, so a CONNECT in an idle group does not wait for other groups' payloads.
+pub const LARGE_FROM: usize = 2 << 10;
+/// Large envelopes wait in one of these lanes, by their priority. The lanes share the window.
+pub const LANES: usize = 3;
 
 /// Bounds of one queue.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +60,15 @@ pub struct Outbox {
     /// Free bytes. Envelopes acquire them in order, so a small envelope cannot overtake a large one.
     permits: Arc<Semaphore>,
     limits: OutboxLimits,
+    pace: Arc<Pace>,
+    lanes: Arc<Lanes>,
+}
+
+#[derive(Debug, Default)]
+struct Lanes {
+    turns: [Mutex<()>; LANES],
+    /// Number of large envelopes and pieces that have entered the queue.
+    moved: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -69,6 +92,7 @@ pub struct Frames {
     sent: Sent,
     /// The last durable record of the local journal.
     synced: Arc<AtomicU64>,
+    pace: Arc<Pace>,
 }
 
 /// Metrics, summed over all control streams.
@@ -98,6 +122,8 @@ pub fn channel(limits: OutboxLimits, synced: Arc<AtomicU64>) -> (Outbox, Frames)
         queue: sender,
         permits: Arc::new(Semaphore::new(limits.bytes_max.max(1))),
         limits,
+        pace: Arc::default(),
+        lanes: Arc::default(),
     };
     let frames = Frames {
         queue: receiver,
@@ -107,14 +133,21 @@ pub fn channel(limits: OutboxLimits, synced: Arc<AtomicU64>) -> (Outbox, Frames)
         turns: 0,
         sent: Sent::new(),
         synced,
+        pace: Arc::clone(&outbox.pace),
     };
     (outbox, frames)
 }
 
 impl Outbox {
-    /// Puts an envelope in the queue, once there is capacity for it. Callers are served in order. The envelope is boxed,
-    /// because each future on its way would hold a copy.
-    pub async fn push(&self, envelope: Box<Envelope>) -> Result<(), PushError> {
+    /// Returns the other half of the stream, whose handshake has brought `theirs`.
+    pub fn inbox(&self, theirs: &Hello) -> Inbox {
+        self.pace.set_on(theirs.paces);
+        Inbox::new(Arc::clone(&self.pace), self.limits.envelope_bytes_max)
+    }
+
+    /// Puts an envelope in the queue, once there is capacity for it. If the caller gives up, the peer does not get it. The envelope
+    /// is boxed, because each future on its way would hold a copy.
+    pub async fn push(&self, envelope: Box<Envelope>, priority: Priority) -> Result<(), PushError> {
         let size = envelope.encoded_len();
         if size > self.limits.envelope_bytes_max {
             return Err(PushError::TooLarge {
@@ -122,6 +155,66 @@ impl Outbox {
                 max: self.limits.envelope_bytes_max,
             });
         }
+        let is_small = size < LARGE_FROM;
+        let lane = match priority {
+            _ if !self.pace.is_on() => None,
+            Priority::Now | Priority::MayWait => (!is_small).then_some(0),
+            Priority::InOrder => Some(1),
+            Priority::Bulk if is_small => {
+                self.unless_closed(self.pace.room_for_small()).await?;
+                None
+            }
+            Priority::Bulk => Some(2),
+        };
+        let Some(lane) = lane else {
+            return self.enqueue(envelope, size).await;
+        };
+        let _turn = self.lanes.turns[lane].lock().await;
+        if is_small || self.room(size).await? == size {
+            return self.enqueue(envelope, size).await;
+        }
+        Box::pin(self.push_pieces(envelope, lane)).await
+    }
+
+    async fn push_pieces(&self, envelope: Box<Envelope>, lane: usize) -> Result<(), PushError> {
+        let mut rest = Bytes::from(envelope.encode_to_vec());
+        drop(envelope);
+        let size = rest.len();
+        while !rest.is_empty() {
+            let piece = Piece {
+                lane: lane as u32,
+                offset: (size - rest.len()) as u32,
+                size: size as u32,
+                data: rest.split_to(self.room(rest.len()).await?),
+            };
+            let envelope = Priority::Now.envelope(0, Body::Piece(piece));
+            let bytes = envelope.encoded_len();
+            self.enqueue(envelope, bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn room(&self, wanted: usize) -> Result<usize, PushError> {
+        let room = self.unless_closed(self.pace.room(wanted)).await?;
+        self.lanes.moved.fetch_add(1, Ordering::Relaxed);
+        Ok(room)
+    }
+
+    async fn unless_closed<T>(&self, wait: impl Future<Output = T>) -> Result<T, PushError> {
+        tokio::select! {
+            biased;
+            done = wait => Ok(done),
+            () = self.queue.closed() => Err(PushError::Closed),
+        }
+    }
+
+    /// A number that changes while large envelopes go out.
+    pub fn progress(&self) -> u64 {
+        self.lanes.moved.load(Ordering::Relaxed)
+    }
+
+    /// Callers are served in order.
+    async fn enqueue(&self, envelope: Box<Envelope>, size: usize) -> Result<(), PushError> {
         let share = size.clamp(1, self.limits.bytes_max.max(1));
         let share = u32::try_from(share).unwrap_or(u32::MAX);
         let permits = Arc::clone(&self.permits)
@@ -133,7 +226,10 @@ impl Outbox {
             size,
             _permit: permits,
         };
-        self.queue.send(queued).await.map_err(|_| PushError::Closed)
+        let place = self.queue.reserve().await.map_err(|_| PushError::Closed)?;
+        self.pace.note_queued(size);
+        place.send(queued);
+        Ok(())
     }
 
     /// Resolves once the stream of frames has been dropped.
@@ -153,7 +249,7 @@ impl Frames {
     }
 
     /// Builds a frame from the held and queued envelopes, up to the frame size.
-    fn frame(&mut self) -> Option<ControlFrame> {
+    fn frame(&mut self) -> ControlFrame {
         while self.held_bytes < self.frame_bytes {
             let Ok(next) = self.queue.try_recv() else {
                 break;
@@ -161,15 +257,16 @@ impl Frames {
             self.held_bytes += next.size;
             self.held.push(next);
         }
-        self.held_bytes = 0;
-        let envelopes: Vec<Envelope> = self.held.drain(..).map(|queued| *queued.envelope).collect();
-        if envelopes.is_empty() {
-            return None;
-        }
+        let mut frame = ControlFrame {
+            envelopes: self.held.drain(..).map(|queued| *queued.envelope).collect(),
+            synced: self.synced.load(Ordering::Acquire),
+            ..ControlFrame::default()
+        };
+        self.pace
+            .stamp(&mut frame, std::mem::take(&mut self.held_bytes));
         self.sent.frames.increment(1);
-        self.sent.envelopes.increment(envelopes.len() as u64);
-        let synced = self.synced.load(Ordering::Acquire);
-        Some(ControlFrame { envelopes, synced })
+        self.sent.envelopes.increment(frame.envelopes.len() as u64);
+        frame
     }
 }
 
@@ -183,18 +280,23 @@ impl Stream for Frames {
                     let may_wait = queued.envelope.may_wait;
                     self.hold(queued);
                     if !may_wait || self.held_bytes >= self.frame_bytes {
-                        return Poll::Ready(self.frame());
+                        return Poll::Ready(Some(self.frame()));
                     }
                 }
-                Poll::Ready(None) => return Poll::Ready(self.frame()),
-                Poll::Pending if self.held.is_empty() => return Poll::Pending,
+                Poll::Ready(None) if self.held.is_empty() => return Poll::Ready(None),
+                Poll::Pending if self.held.is_empty() => {
+                    return match self.pace.poll_needs_frame(cx.waker()) {
+                        true => Poll::Ready(Some(self.frame())),
+                        false => Poll::Pending,
+                    };
+                }
                 Poll::Pending if self.turns < TURNS => {
                     self.turns += 1;
                     // Yield, so that all other ready tasks run first.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                Poll::Pending => return Poll::Ready(self.frame()),
+                Poll::Ready(None) | Poll::Pending => return Poll::Ready(Some(self.frame())),
             }
         }
     }
@@ -203,10 +305,11 @@ impl Stream for Frames {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use flotte_proto::envelope::Body;
+    use futures::future::BoxFuture;
     use futures::{FutureExt, StreamExt};
 
     use super::*;
+    use crate::window::BYTES_MIN;
 
     const LIMITS: OutboxLimits = OutboxLimits {
         envelopes_max: 8,
@@ -227,7 +330,10 @@ mod tests {
     async fn a_frame_takes_queued_envelopes_up_to_its_size() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
         for call in 1..=4 {
-            outbox.push(envelope(call, 20)).await.unwrap();
+            outbox
+                .push(envelope(call, 20), Priority::Now)
+                .await
+                .unwrap();
         }
         drop(outbox);
         let calls =
@@ -247,15 +353,15 @@ mod tests {
     #[tokio::test]
     async fn deferrable_envelopes_are_batched_after_yielding() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
-        outbox.push(deferrable(1)).await.unwrap();
+        outbox.push(deferrable(1), Priority::Now).await.unwrap();
         for call in 2..=u64::from(TURNS) {
             assert!(frames.next().now_or_never().is_none());
-            outbox.push(deferrable(call)).await.unwrap();
+            outbox.push(deferrable(call), Priority::Now).await.unwrap();
         }
         assert!(frames.next().now_or_never().is_none());
         let frame = frames.next().await.unwrap();
         assert_eq!(frame.envelopes.len(), usize::from(TURNS));
-        outbox.push(deferrable(3)).await.unwrap();
+        outbox.push(deferrable(3), Priority::Now).await.unwrap();
         drop(outbox);
         assert_eq!(frames.next().await.unwrap().envelopes.len(), 1);
         assert!(frames.next().await.is_none());
@@ -264,9 +370,9 @@ mod tests {
     #[tokio::test]
     async fn an_urgent_envelope_flushes_the_queue_at_once() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
-        outbox.push(deferrable(1)).await.unwrap();
+        outbox.push(deferrable(1), Priority::Now).await.unwrap();
         assert!(frames.next().now_or_never().is_none());
-        outbox.push(envelope(2, 5)).await.unwrap();
+        outbox.push(envelope(2, 5), Priority::Now).await.unwrap();
         let frame = frames.next().now_or_never().unwrap().unwrap();
         assert_eq!(
             frame.envelopes.iter().map(|e| e.call).collect::<Vec<_>>(),
@@ -277,8 +383,8 @@ mod tests {
     #[tokio::test]
     async fn queued_bytes_are_bounded_and_released_with_the_frame() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
-        outbox.push(envelope(1, 70)).await.unwrap();
-        let mut second = Box::pin(outbox.push(envelope(2, 70)));
+        outbox.push(envelope(1, 70), Priority::Now).await.unwrap();
+        let mut second = Box::pin(outbox.push(envelope(2, 70), Priority::Now));
         assert!(second.as_mut().now_or_never().is_none(), "no room yet");
         assert!(frames.next().await.is_some());
         second.await.unwrap();
@@ -287,11 +393,16 @@ mod tests {
     #[tokio::test]
     async fn an_envelope_over_the_queue_capacity_is_sent_alone() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
-        outbox.push(envelope(1, 150)).await.unwrap();
-        assert!(outbox.push(envelope(2, 1)).now_or_never().is_none());
+        outbox.push(envelope(1, 150), Priority::Now).await.unwrap();
+        assert!(
+            outbox
+                .push(envelope(2, 1), Priority::Now)
+                .now_or_never()
+                .is_none()
+        );
         assert_eq!(frames.next().await.unwrap().envelopes.len(), 1);
         assert!(matches!(
-            outbox.push(envelope(3, 300)).await,
+            outbox.push(envelope(3, 300), Priority::Now).await,
             Err(PushError::TooLarge { max: 200, .. })
         ));
     }
@@ -301,6 +412,138 @@ mod tests {
         let (outbox, frames) = channel(LIMITS, Arc::default());
         drop(frames);
         outbox.closed().await;
-        assert_eq!(outbox.push(envelope(1, 1)).await, Err(PushError::Closed));
+        assert_eq!(
+            outbox.push(envelope(1, 1), Priority::Now).await,
+            Err(PushError::Closed)
+        );
+    }
+
+    /// Two ends of a stream, whose frames a test carries by hand.
+    struct Wire {
+        outbox: Outbox,
+        ends: [(Frames, Inbox); 2],
+        _other: Outbox,
+    }
+
+    impl Wire {
+        fn new(paces: bool) -> Self {
+            let hello = Hello {
+                paces,
+                ..Hello::default()
+            };
+            let end = || channel(crate::NetConfig::default().outbox_limits(), Arc::default());
+            let ((outbox, ours), (other, theirs)) = (end(), end());
+            Self {
+                ends: [(ours, outbox.inbox(&hello)), (theirs, other.inbox(&hello))],
+                outbox,
+                _other: other,
+            }
+        }
+
+        fn push(&self, call: u64, size: usize, priority: Priority) -> BoxFuture<'static, ()> {
+            let outbox = self.outbox.clone();
+            let push = async move { outbox.push(envelope(call, size), priority).await.unwrap() };
+            tokio::task::unconstrained(push).boxed()
+        }
+
+        /// One round trip. Returns the bytes that went out, and the envelopes that arrived.
+        fn carry(&mut self) -> (usize, Vec<Envelope>) {
+            let [(ours, our_inbox), (theirs, their_inbox)] = &mut self.ends;
+            let next =
+                |frames: &mut Frames| tokio::task::unconstrained(frames.next()).now_or_never();
+            let (mut bytes, mut arrived) = (0, Vec::new());
+            while let Some(frame) = next(ours).flatten() {
+                bytes += frame.encoded_len();
+                arrived.extend(their_inbox.open(frame).unwrap());
+            }
+            while let Some(frame) = next(theirs).flatten() {
+                assert_eq!(our_inbox.open(frame), Ok(Vec::new()));
+            }
+            (bytes, arrived)
+        }
+
+        /// Polls the pushes in their order, until all are done. Returns what arrived.
+        fn finish(&mut self, mut pushes: Vec<BoxFuture<'static, ()>>) -> Vec<Envelope> {
+            let mut arrived = Vec::new();
+            for _ in 0..100 {
+                pushes.retain_mut(|push| push.now_or_never().is_none());
+                arrived.extend(self.carry().1);
+            }
+            assert!(pushes.is_empty());
+            arrived
+        }
+    }
+
+    const LARGE: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn a_small_envelope_passes_a_large_one_unless_both_are_in_order() {
+        for (large, small, order) in [
+            (Priority::Bulk, Priority::Bulk, [2, 1]),
+            (Priority::Now, Priority::MayWait, [2, 1]),
+            (Priority::InOrder, Priority::MayWait, [2, 1]),
+            (Priority::InOrder, Priority::InOrder, [1, 2]),
+        ] {
+            let mut wire = Wire::new(true);
+            let arrived = wire.finish(vec![wire.push(1, LARGE, large), wire.push(2, 9, small)]);
+            let sent = order.map(|call| *envelope(call, [LARGE, 9][call as usize - 1]));
+            assert!(arrived == sent, "{large:?} {small:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_window_goes_out_before_the_first_confirmation() {
+        let mut wire = Wire::new(true);
+        let mut push = wire.push(1, LARGE, Priority::Bulk);
+        assert!((&mut push).now_or_never().is_none());
+        assert!(wire.carry().0 < BYTES_MIN as usize + 100);
+    }
+
+    #[tokio::test]
+    async fn small_bulk_envelopes_fill_at_most_two_windows() {
+        let mut wire = Wire::new(true);
+        let fits = |wire: &Wire, priority| wire.push(1, 1_000, priority).now_or_never().is_some();
+        let queued = (0..1_000)
+            .take_while(|_| fits(&wire, Priority::Bulk))
+            .count();
+        assert_eq!(queued, 66);
+        assert!(fits(&wire, Priority::Now));
+        wire.carry();
+        assert!(fits(&wire, Priority::Bulk));
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_envelope_does_not_arrive_and_frees_its_lane() {
+        let mut wire = Wire::new(true);
+        assert!(wire.push(1, LARGE, Priority::Bulk).now_or_never().is_none());
+        let lanes = [
+            (2, Priority::Bulk),
+            (3, Priority::InOrder),
+            (4, Priority::Now),
+        ];
+        let pushes = lanes.map(|(call, priority)| wire.push(call, LARGE, priority));
+        let mut arrived = wire.finish(pushes.into());
+        arrived.sort_by_key(|envelope| envelope.call);
+        assert!(arrived == [2, 3, 4].map(|call| *envelope(call, LARGE)));
+    }
+
+    #[tokio::test]
+    async fn an_older_peer_gets_whole_envelopes_and_no_empty_frame() {
+        let mut wire = Wire::new(false);
+        for call in 1..=3 {
+            wire.push(call, LARGE, Priority::Bulk).await;
+            let frame = wire.ends[0].0.next().await.unwrap();
+            assert!(frame.envelopes == [*envelope(call, LARGE)]);
+            assert!(wire.ends[0].0.next().now_or_never().is_none());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wait_for_room_ends_with_the_stream() {
+        let Wire { outbox, ends, .. } = Wire::new(true);
+        let mut push = Box::pin(outbox.push(envelope(1, LARGE), Priority::Bulk));
+        assert!(push.as_mut().now_or_never().is_none());
+        drop(ends);
+        assert_eq!(push.await, Err(PushError::Closed));
     }
 }

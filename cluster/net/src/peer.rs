@@ -29,6 +29,7 @@ use tonic::transport::Channel;
 
 use super::backoff::Backoff;
 use super::calls::Session;
+use super::inbox::Inbox;
 use super::last_ips::with_ip;
 use super::network::{Shared, chain};
 use super::pings::{LinkCount, Pinger, until_silent};
@@ -97,6 +98,7 @@ enum Retry {
 struct Established {
     session: Arc<Session>,
     answers: Streaming<ControlFrame>,
+    inbox: Inbox,
     /// Answers that came in one frame with the handshake.
     first: Vec<Envelope>,
     pinger: Pinger,
@@ -319,7 +321,7 @@ impl Peer {
         let (queue, frames) = shared.outbox();
         let hello = Priority::Now.envelope(0, Body::Hello(ours.clone()));
         queue
-            .push(hello)
+            .push(hello, Priority::Now)
             .await
             .map_err(|error| Failure::Unreachable(error.to_string()))?;
         let mut answers = NodeClient::new(channel)
@@ -332,11 +334,13 @@ impl Peer {
         identity::check_callee(&ours, &theirs, self.id).map_err(Failure::Refused)?;
         shared.check_age(&theirs).map_err(Failure::Refused)?;
         shared.journal_ends.handle_admitted(&theirs);
+        let inbox = queue.inbox(&theirs);
         let peer = PeerIdentity::from(theirs);
         let session = Arc::new(Session::new(peer, queue, shared.config.calls_max));
         Ok(Established {
             session,
             answers,
+            inbox,
             first,
             pinger,
         })
@@ -353,6 +357,7 @@ impl Peer {
         let Established {
             session,
             answers,
+            inbox,
             first,
             pinger,
         } = established;
@@ -380,7 +385,7 @@ impl Peer {
             .take_if(|(incarnation, _)| *incarnation == peer.incarnation);
         self.set_state(shared, State::Up(Arc::clone(&session)));
         session.answered_all(first);
-        let mut reading = pin!(session.read_answers(shared, answers));
+        let mut reading = pin!(session.read_answers(shared, answers, inbox));
         let (retry, why) = loop {
             break tokio::select! {
                 why = &mut reading => (Retry::AfterBackoff, why),

@@ -267,7 +267,7 @@ fn refuse_control(why: String) -> Replies<ControlFrame> {
     };
     let frame = ControlFrame {
         envelopes: vec![refusal],
-        synced: 0,
+        ..ControlFrame::default()
     };
     futures::stream::iter([Ok(frame)]).boxed()
 }
@@ -344,6 +344,7 @@ impl Inbound {
         let mut claims = self.shared.identity.watch();
         self.answer(0, Body::Hello(self.shared.identity.hello()))
             .await;
+        let mut inbox = self.queue.inbox(&self.theirs);
         for envelope in first {
             self.dispatch(envelope).await;
         }
@@ -368,7 +369,14 @@ impl Inbound {
                     self.shared
                         .journal_ends
                         .handle_frame(&self.peer, frame.synced);
-                    for envelope in frame.envelopes {
+                    let envelopes = match inbox.open(frame) {
+                        Ok(envelopes) => envelopes,
+                        Err(error) => {
+                            tracing::warn!(peer = self.peer.name, error, "bad frame of a peer");
+                            break;
+                        }
+                    };
+                    for envelope in envelopes {
                         self.dispatch(envelope).await;
                     }
                 }
@@ -436,10 +444,10 @@ impl Inbound {
 
 async fn answer(queue: &Outbox, envelope: Box<Envelope>) {
     let call = envelope.call;
-    if let Err(error @ PushError::TooLarge { .. }) = queue.push(envelope).await {
+    if let Err(error @ PushError::TooLarge { .. }) = queue.push(envelope, Priority::Now).await {
         let error = Priority::Now.envelope(call, Body::Error(error.to_string()));
         // The stream may have ended meanwhile; then nobody waits for the answer.
-        let _ = queue.push(error).await;
+        let _ = queue.push(error, Priority::Now).await;
     }
 }
 
@@ -463,6 +471,7 @@ fn is_request(body: &Body) -> bool {
         Body::Hello(_)
         | Body::Refused(_)
         | Body::Error(_)
+        | Body::Piece(_)
         | Body::RaftResponse(_)
         | Body::BackupResponse(_)
         | Body::ProposeResponse(_)

@@ -111,7 +111,7 @@ impl Client {
             .peers
             .network
             .send(self.target, self.envelope(request), limit, priority);
-        let answer = tokio::time::timeout(limit, async { sent.await?.wait().await });
+        let answer = tokio::time::timeout(limit, sent.await?.wait());
         response(answer.await.unwrap_or(Err(CallError::Timeout))?)
     }
 
@@ -169,7 +169,7 @@ impl Client {
         };
         let limit = match priority {
             Priority::Bulk => BULK_TIMEOUT,
-            Priority::Now | Priority::MayWait => self.peers.append_timeout,
+            _ => self.peers.append_timeout,
         };
         let network = &self.peers.network;
         let sent = network.send(self.target, body, limit, priority).await;

@@ -272,7 +272,7 @@ async fn resign(node: Arc<Node>) {
     hand_over(&node, node.all_groups(), Successors::Staying).await;
 }
 
-/// Retries the quorum round. The Raft library times a round out after one heartbeat, and a busy machine sometimes needs longer.
+/// Retries the quorum round. The Raft library ends a round after the longest election timeout, and a busy machine sometimes needs longer.
 /// That must not cost a node its lease. Every round starts after the renewals that wait for it arrived.
 async fn read_index(group: &Group) -> Option<u64> {
     loop {

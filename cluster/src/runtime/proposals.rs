@@ -52,7 +52,7 @@ impl ToLeader {
             to,
             Body::ProposeRequest(request),
             CALL_TIMEOUT,
-            Priority::MayWait,
+            Priority::InOrder,
         );
         let replaced = async move {
             let mut status = replica?.watch();
@@ -60,10 +60,10 @@ impl ToLeader {
             replaced.await.ok().map(drop)
         };
         Box::pin(async move {
-            let call = timeout(CALL_TIMEOUT, async { sent.await?.wait().await });
+            let call = async { timeout(CALL_TIMEOUT, sent.await.ok()?.wait()).await.ok() };
             tokio::select! {
                 answer = call => match answer {
-                    Ok(Ok(Body::ProposeResponse(response))) => Some(response),
+                    Some(Ok(Body::ProposeResponse(response))) => Some(response),
                     _ => None,
                 },
                 Some(()) = replaced => None,

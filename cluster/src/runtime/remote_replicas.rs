@@ -252,7 +252,7 @@ impl RemoteReads {
             ask: Some(ask),
         });
         let limit = patience + ANSWER_WITHIN;
-        if let Ok(Body::SessionsResponse(answer)) = self.network.call(to, request, limit).await {
+        if let Ok(Body::SessionsResponse(answer)) = self.network.fetch(to, request, limit).await {
             if let Some(summary) = answer.summary {
                 let reads = self.of(group);
                 let mut known = reads.known.lock();

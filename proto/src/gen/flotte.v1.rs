@@ -4481,6 +4481,9 @@ pub struct Hello {
     /// The last record of the node's journal when this process started. Unset once the process has been Up, and from older versions.
     #[prost(uint64, optional, tag = "42")]
     pub synced_at_start: ::core::option::Option<u64>,
+    /// The node confirms the bytes of a control stream and joins pieces. From 0.6.0 on.
+    #[prost(bool, tag = "43")]
+    pub paces: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ControlFrame {
@@ -4489,6 +4492,28 @@ pub struct ControlFrame {
     /// The last durable record of the sender's journal. It covers all that this frame acknowledges.
     #[prost(uint64, tag = "2")]
     pub synced: u64,
+    /// Bytes of all envelopes that the sender has sent on this stream, with this frame.
+    #[prost(uint64, tag = "3")]
+    pub sent: u64,
+    /// The last `sent` that the sender has received.
+    #[prost(uint64, tag = "4")]
+    pub received: u64,
+    /// The sender wants a frame at once, even one without envelopes.
+    #[prost(bool, tag = "5")]
+    pub asks: bool,
+}
+/// A part of an encoded envelope. A lane carries one envelope at a time, and offset 0 begins the next one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Piece {
+    #[prost(uint32, tag = "1")]
+    pub lane: u32,
+    #[prost(uint32, tag = "2")]
+    pub offset: u32,
+    /// The size of the whole envelope.
+    #[prost(uint32, tag = "3")]
+    pub size: u32,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub data: ::prost::bytes::Bytes,
 }
 /// One request or response. A response repeats the call number of its request.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4503,7 +4528,7 @@ pub struct Envelope {
     pub is_notice: bool,
     #[prost(
         oneof = "envelope::Body",
-        tags = "2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54, 55, 56"
+        tags = "2, 3, 4, 7, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54, 55, 56"
     )]
     pub body: ::core::option::Option<envelope::Body>,
 }
@@ -4519,6 +4544,8 @@ pub mod envelope {
         /// The request could not be handled (unknown group, shutting down, unknown kind).
         #[prost(string, tag = "4")]
         Error(::prost::alloc::string::String),
+        #[prost(message, tag = "7")]
+        Piece(super::Piece),
         #[prost(message, tag = "10")]
         RaftRequest(super::RaftRequest),
         #[prost(message, tag = "11")]

@@ -7,7 +7,9 @@ use flotte_tests::budget::Seats;
 use flotte_tests::cluster::{NODE_DOWN_AFTER, STEADY_DOWN_AFTER};
 use flotte_tests::faults::netns::{self, Netns};
 use flotte_tests::run::{patience, until_blocking};
-use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, publish, skip};
+use flotte_tests::{
+    Client, Cluster, Launch, Version, admin, block_on, connect, fresh, publish, skip,
+};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
@@ -15,28 +17,28 @@ use crate::routing::barrier::report_suback;
 
 /// Runs a test with three nodes in namespaces. The test gets the number of the leader's namespace.
 pub fn with_three(test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
-    with_three_of(NODE_DOWN_AFTER, test);
+    with_three_of(|launch| launch, test);
 }
 
-/// Like [`with_three`], with another T.
-fn with_three_of(node_down_after: Duration, test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
+/// Like [`with_three`], with other settings.
+pub fn with_three_of(tune: fn(Launch) -> Launch, test: impl AsyncFnOnce(&Netns, &Cluster, u8)) {
     if let Some(reason) = netns::missing() {
         skip!(reason);
     }
     block_on(async {
         let netns = Netns::new(3);
-        let cluster = start_in_namespaces(&netns, 3, node_down_after);
+        let cluster = start_in_namespaces(&netns, 3, tune);
         let leader = leader_inside(&netns);
         test(&netns, &cluster, leader).await;
     });
 }
 
-fn start_in_namespaces(netns: &Netns, count: u8, node_down_after: Duration) -> Cluster {
+fn start_in_namespaces(netns: &Netns, count: u8, tune: fn(Launch) -> Launch) -> Cluster {
     let seats = Arc::new(Seats::take(count.into()));
     let launch = |number| {
         let launch = netns.launch(number, count).seated(&seats);
         let launch = launch.arg("--bootstrap-expect").arg(count.to_string());
-        launch.down_after(node_down_after)
+        tune(launch.down_after(NODE_DOWN_AFTER))
     };
     let mut cluster = Cluster {
         nodes: (1..=count).map(|number| launch(number).spawn()).collect(),
@@ -192,7 +194,7 @@ fn among_six_nodes_the_one_that_reaches_only_the_leader_goes_down() {
         skip!(reason);
     }
     let netns = Netns::new(6);
-    let _cluster = start_in_namespaces(&netns, 6, NODE_DOWN_AFTER);
+    let _cluster = start_in_namespaces(&netns, 6, |launch| launch);
     let leader = leader_inside(&netns);
     let state = |number| {
         until_blocking(patience(), "the status of a node", || {
@@ -356,7 +358,8 @@ fn a_connect_delayed_by_a_cut_does_not_displace_a_newer_connection() {
     const CLIENTS: u16 = 24;
     /// The cut lasts at least this long, and until a client is connected elsewhere. That is shorter than a lease.
     const CUT_FOR: Duration = Duration::from_millis(1_200);
-    with_three_of(STEADY_DOWN_AFTER, async |netns, cluster, leader| {
+    let tune = |launch: Launch| launch.down_after(STEADY_DOWN_AFTER);
+    with_three_of(tune, async |netns, cluster, leader| {
         let [cut_off, whole] = others(leader);
         let address = |number: u8| cluster.mqtt(usize::from(number - 1));
         let connects = || {
@@ -411,7 +414,8 @@ fn clients_of_a_node_without_a_lease_are_given_nothing() {
     /// Long enough that the lease ends well before the node is Down. Peers forward nothing to a Down node.
     /// Both bounds below have a margin of T/8.
     const LONG: Duration = Duration::from_secs(16);
-    with_three_of(LONG, async |netns, cluster, leader| {
+    let tune = |launch: Launch| launch.down_after(LONG);
+    with_three_of(tune, async |netns, cluster, leader| {
         let [lonely, other] = others(leader);
         let address = |number: u8| cluster.mqtt(usize::from(number - 1));
         let topic = fresh("late");

@@ -127,7 +127,7 @@ fn frame(body: Body) -> ControlFrame {
     };
     ControlFrame {
         envelopes: vec![envelope],
-        synced: 0,
+        ..ControlFrame::default()
     }
 }
 

@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use flotte_tests::{Client, Cluster, Version, block_on, fresh, publish, skip, suback, subscribe};
+use flotte_tests::{
+    Client, Cluster, Launch, Version, block_on, fresh, publish, skip, suback, subscribe,
+};
 use futures::future::join_all;
 
 use crate::common::durable;
-use crate::failures::partitions::with_three;
+use crate::failures::partitions::{with_three, with_three_of};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -57,6 +59,30 @@ fn connect_and_subscribe_pass_payloads_on_links_of_100_mbit() {
         // A count holds on a slow machine, too: a newcomer that waits behind the flood takes about as long as the flood.
         println!("{newcomers} newcomers in {:?}", began.elapsed());
         assert!(newcomers >= 6);
+    });
+}
+
+/// A node that goes Down closes the connections of its clients.
+#[test]
+fn large_messages_on_links_of_2_mbit_cost_no_node_its_lease() {
+    let tune = |launch: Launch| {
+        let launch = launch.down_after(Duration::from_secs(4));
+        launch.env("FLOTTE_MQTT__PUBLISH_TIMEOUT_MS", PATIENCE.as_millis())
+    };
+    with_three_of(tune, async |netns, cluster, _| {
+        let (mut away, topic) = (durable_client(cluster.mqtt(1)).await, fresh("large"));
+        away.subscribe(&topic, 1).await;
+        away.leave().await;
+        let mut clients = join_all((0..3).map(|node| durable_client(cluster.mqtt(node)))).await;
+        if let Err(reason) = (1..=3).try_for_each(|node| netns.throttle(node, 2_000)) {
+            skip!(reason);
+        }
+        let message = publish(&topic).qos_bits(1, 1).payload(vec![7; 1_000 << 10]);
+        clients[0].send(message).await;
+        clients[0].recv_ack(4, 1).await;
+        for client in &mut clients {
+            client.subscribe(fresh("still"), 1).await;
+        }
     });
 }
 

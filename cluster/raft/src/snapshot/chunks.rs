@@ -182,7 +182,7 @@ impl GroupSnapshots {
             )
             .await;
             let answer = network
-                .call(from, Body::RaftRequest(request), ANSWER_MAX)
+                .fetch(from, Body::RaftRequest(request), ANSWER_MAX)
                 .await;
             match answer.and_then(response).map_err(io::Error::other)? {
                 Response::Chunk(piece) if piece.state() != State::Whole => return Ok(piece.state()),

@@ -307,7 +307,7 @@ async fn call(
         return serve_backup(node, request).await;
     }
     let request = Body::BackupRequest(request);
-    match node.network.call(to, request, limit).await {
+    match node.network.fetch(to, request, limit).await {
         Ok(Body::BackupResponse(response)) => Ok(response),
         Ok(_) => Err("its answer is of another kind".into()),
         Err(error) => Err(error.to_string()),

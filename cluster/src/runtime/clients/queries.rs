@@ -21,7 +21,7 @@ pub async fn ask_clients(
         return Ok(node.local.clients(request).await);
     }
     let request = envelope::Body::ClientsRequest(request);
-    match node.network.call(peer, request, ANSWER_MAX).await {
+    match node.network.fetch(peer, request, ANSWER_MAX).await {
         Ok(envelope::Body::ClientsResponse(response)) => Ok(response),
         Err(CallError::Unknown) => Err(Unanswered::OlderVersion),
         _ => Err(Unanswered::NotReached),
