@@ -48,6 +48,7 @@ use super::node::Node;
 use super::proposals::ToLeader;
 use super::quarantine::observations::{save_observations, sync_observations};
 use super::quarantine::probes::guard_fork;
+use super::quarantine::spare_data;
 use super::route_sweep::sweep_routes;
 use super::scrub::{finish_repairs, run_scrubs};
 use super::status::comparisons::Comparer;
@@ -127,6 +128,7 @@ impl Runtime {
         spawn_until(end, guard_fork(Arc::clone(node)));
         spawn_until(end, ask_sizes(Arc::clone(node)));
         spawn_until(end, judge_moves(Arc::clone(node)));
+        spawn_until(end, spare_data::delete_when_needed(Arc::clone(node)));
         spawn_until(end, sweep_routes(Arc::clone(&node.meta)));
         spawn_until(end, async move {
             join(

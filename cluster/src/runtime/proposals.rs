@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId};
@@ -21,6 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::node::{Node, Replica};
 use crate::proposer::Route;
+
+/// A group seldom has more.
+const FOLLOWERS_MAX: u32 = 4;
 
 type Response = BoxFuture<'static, Option<ProposeResponse>>;
 
@@ -60,7 +64,13 @@ impl ToLeader {
             replaced.await.ok().map(drop)
         };
         Box::pin(async move {
-            let call = async { timeout(CALL_TIMEOUT, sent.await.ok()?.wait()).await.ok() };
+            let call = async {
+                let began = Instant::now();
+                let answer = sent.await.ok()?;
+                // On slow links, the leader needs as long again for each follower. A repeat would only delay it.
+                let limit = CALL_TIMEOUT + FOLLOWERS_MAX * began.elapsed();
+                timeout(limit, answer.wait()).await.ok()
+            };
             tokio::select! {
                 answer = call => match answer {
                     Some(Ok(Body::ProposeResponse(response))) => Some(response),

@@ -1,4 +1,4 @@
-//! A node starts on a damaged, outdated or cloned disk. It says so, heals where that is safe, and deletes nothing (P11).
+//! A node starts on a damaged, outdated or cloned disk. It says so, heals where that is safe, and loses nothing (P11).
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use flotte_tests::cluster::wait_node_ready;
 use flotte_tests::faults::disk;
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
-use flotte_tests::{Broker, Cluster, Launch, Version, admin, block_on, connect};
+use flotte_tests::{Broker, Cluster, Launch, Version, Volume, admin, block_on, connect, skip};
 
 use crate::common::{ctl, durable, numbers, publish_numbers, reconnect, take};
 
@@ -121,6 +121,37 @@ fn a_damaged_node_replaces_itself_once() {
     wait_node_ready(node);
     cluster.nodes[0].stop();
     assert_stored(&cluster.nodes[2], 100);
+}
+
+#[test]
+fn a_node_keeps_its_damaged_data_until_it_needs_the_space() {
+    let Some(volume) = Volume::mount(400) else {
+        skip!("cannot mount a tmpfs");
+    };
+    let cluster = healing_cluster();
+    let launch = Launch::new("n4").data_dir(&volume.data()).env(REJOIN, true);
+    let launch = launch
+        .arg("--join")
+        .arg(cluster.nodes[0].cluster().to_string());
+    let mut node = launch.start();
+    wait_node_ready(&node);
+    node.stop();
+    flip_journal(&node);
+    node.restart();
+    wait_node_ready(&node);
+    // This is what a node leaves when it joins another cluster.
+    let unique = node.data_dir().join("left-1/journal");
+    let damaged = set_aside(&node)[0].join("journal");
+    std::fs::create_dir_all(&unique).unwrap();
+    node.stop();
+    node.restart();
+    wait_node_ready(&node);
+    assert_stored(&node, 100);
+    assert!(damaged.exists());
+
+    volume.fill();
+    node.wait_logged("has deleted its old journal");
+    assert!(!damaged.exists() && unique.exists());
 }
 
 #[test]

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use flotte_tests::broker::fresh_dir;
 use flotte_tests::cluster::{launches, no_chunks, steady};
+use flotte_tests::wire::prop;
 use flotte_tests::{
-    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, publish, until,
+    Broker, Client, Cluster, Launch, Version, admin, block_on, connect, props, publish, until,
 };
 
-use crate::common::{ctl, durable, numbers, publish_numbers, reconnect, take};
+use crate::common::{ctl, numbers, publish_numbers, reconnect, take};
 
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// The least memory that a queued message takes.
@@ -17,8 +18,10 @@ const MESSAGE_BYTES: u64 = 224;
 /// What a copy of a broadcast counts against the disk limit, without its message.
 const COPY_DISK_BYTES: u64 = 8;
 
+/// The session outlives the longest test.
 pub(super) async fn come(node: SocketAddr, id: &str) -> Client {
-    let mut client = reconnect(node, Version::V5, durable(Version::V5, id)).await;
+    let lasting = props().u32(prop::SESSION_EXPIRY, 86_400);
+    let mut client = reconnect(node, Version::V5, connect(id).resume().props(lasting)).await;
     client.patience = PATIENCE;
     client
 }

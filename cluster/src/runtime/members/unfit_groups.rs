@@ -45,6 +45,14 @@ pub struct Verdicts {
     returned: OnceLock<Instant>,
 }
 
+impl Verdicts {
+    /// Tells whether a group does not fit on this node.
+    pub fn has_unfit(&self) -> bool {
+        let all = self.all.lock();
+        all.values().any(|one| one.unfit_since.is_some())
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Verdict {
     size: GroupSize,

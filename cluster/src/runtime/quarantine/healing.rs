@@ -2,7 +2,6 @@
 //! It sets its data aside only when the meta leader confirms that each group has a majority without it. Until then it only probes.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::sync::watch;
 use tracing::{error, warn};
 
 use super::probes::quarantine_of;
+use super::spare_data::{self, BULK};
 use crate::config::Config;
 use crate::runtime::members::discovery::Discovery;
 use crate::runtime::start::{StartError, net_config};
@@ -24,9 +24,6 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 /// A peer may first wait for the previous process of this node.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 const NO_LEADER: &str = "no leader confirms that the other nodes have all data";
-
-/// The folders that hold nearly all data.
-const BULK: [&str; 2] = ["journal", "snapshots"];
 
 /// Where the new data finds room.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,15 +85,9 @@ pub async fn heal(
     };
     quarantine.write(dir).map_err(failed)?;
     let (store, old_data) = Store::renew(dir, lock, leader.hello.unwrap_or_default().cluster_id)?;
+    spare_data::mark(&old_data).map_err(failed)?;
     if fit == Fit::InsteadOfOld {
-        for name in BULK {
-            std::fs::remove_dir_all(old_data.join(name))
-                .or_else(ignore_absent)
-                .map_err(failed)?;
-        }
-        warn!(
-            "the volume has no room for new data beside the old, so the node has deleted its old journal and snapshots"
-        );
+        spare_data::delete(&old_data).map_err(failed)?;
     }
     let others = leader
         .members
@@ -125,7 +116,7 @@ fn confirmation(answers: Vec<ProbeResponse>) -> Result<ProbeResponse, String> {
     confirmed.ok_or_else(|| reason.unwrap_or_else(|| NO_LEADER.to_owned()))
 }
 
-/// The old data stays if the new data fits beside it. A disk that has failed twice needs an operator.
+/// The old data stays for now if the new data fits beside it. A disk that has failed twice needs an operator.
 fn check_volume(config: &Config, cause: Cause) -> Result<Fit, String> {
     let dir = &config.data_dir;
     if let Some(earlier) = Quarantine::earlier_damage(dir).filter(|_| cause == Cause::Damaged) {
@@ -150,12 +141,6 @@ fn check_volume(config: &Config, cause: Cause) -> Result<Fit, String> {
             needed >> 20
         ))
     }
-}
-
-fn ignore_absent(error: io::Error) -> io::Result<()> {
-    (error.kind() == io::ErrorKind::NotFound)
-        .then_some(())
-        .ok_or(error)
 }
 
 fn bytes_in(folder: &Path) -> u64 {

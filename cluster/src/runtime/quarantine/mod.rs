@@ -1,5 +1,6 @@
-//! Keeps a node out of its cluster while its data is damaged, outdated, cloned or forked. Nothing here deletes data.
+//! Keeps a node out of its cluster while its data is damaged, outdated, cloned or forked.
 
 pub mod healing;
 pub mod observations;
 pub mod probes;
+pub mod spare_data;

@@ -44,6 +44,14 @@ pub async fn probe_quorums(node: Arc<Node>) {
     }
 }
 
+/// Tells whether every group has a quorum at this moment.
+pub async fn all_have_quorum(node: &Node) -> bool {
+    let probes = suspects(node)
+        .into_iter()
+        .map(|(group, holders)| has_quorum(node, group, holders));
+    !join_all(probes).await.contains(&false) && node.lease.held()
+}
+
 /// The groups that may have no quorum, each with the nodes that may lead it.
 fn suspects(node: &Node) -> BTreeMap<GroupId, Vec<NodeId>> {
     let meta = node.meta.read();
