@@ -37,6 +37,14 @@ pub struct Staged {
     pub(super) path: PathBuf,
 }
 
+impl Staged {
+    /// Makes the written file durable. XFS allocates far ahead of appends, and frees that space when the length is set.
+    pub(super) fn finish(&self) -> io::Result<()> {
+        self.file.set_len(self.file.metadata()?.len())?;
+        self.file.sync_all()
+    }
+}
+
 impl Drop for Staged {
     fn drop(&mut self) {
         // This fails if the file was renamed. After any other failure, the next start removes the file.

@@ -227,7 +227,7 @@ impl GroupSnapshots {
             .map_err(failed)?;
         inner.flush().map_err(failed)?;
         drop(inner);
-        staged.file.sync_all().map_err(failed)?;
+        staged.finish().map_err(failed)?;
         let file = SnapshotFile {
             size: staged.file.metadata().map_err(failed)?.len(),
             shared: SharedFile::new(retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?),
@@ -282,7 +282,7 @@ impl GroupSnapshots {
             path: staged.path.clone(),
             source,
         };
-        staged.file.sync_all().map_err(failed)?;
+        staged.finish().map_err(failed)?;
         let file = retry_on_shortage(|| staged.file.try_clone()).map_err(failed)?;
         let (meta, mut file) = SnapshotFile::check(file, &staged.path, self.group)?;
         file.staged = Some(Arc::new(staged));
