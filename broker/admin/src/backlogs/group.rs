@@ -46,6 +46,8 @@ pub(super) struct Found {
     pub(super) largest: Option<(u64, String)>,
     /// The same among the queues that do not lie on disk.
     pub(super) largest_in_memory: Option<(u64, String)>,
+    /// The bytes of all queues together, and of those that do not lie on disk.
+    pub(super) bytes: (u64, u64),
     pub(super) lanes: Wholes,
     /// The drops since the previous look. 0 unless this node leads the group.
     pub(super) dropped: u64,
@@ -202,6 +204,7 @@ impl Wholes {
 impl Found {
     fn note_size(&mut self, queue: &Queue<'_>) {
         let in_memory = queue.bytes * u64::from(!queue.is_on_disk);
+        self.bytes = (self.bytes.0 + queue.bytes, self.bytes.1 + in_memory);
         if queue.is_lane {
             return self.lanes.add(owner_of(queue), (queue.bytes, in_memory));
         }

@@ -214,8 +214,19 @@ impl Watcher {
 
     fn budget_warning(&self, node: &str, pressure: &Pressure) -> Option<String> {
         let left_s = pressure.full_in_s.filter(|left_s| *left_s < WARN_S)?;
-        let (_, owner) = self.largest(pressure.limit)?;
-        Some(words::budget_fills(node, pressure.limit, left_s, &owner))
+        let (bytes, owner) = self.largest(pressure.limit)?;
+        let all = self.groups.values().map(|group| match pressure.limit {
+            BacklogLimit::Memory => group.found.bytes.1,
+            _ => group.found.bytes.0,
+        });
+        let percent = bytes * 100 / all.sum::<u64>().max(bytes);
+        Some(words::budget_fills(
+            node,
+            pressure.limit,
+            left_s,
+            &owner,
+            percent,
+        ))
     }
 
     /// The sessions of each group that `pick` chooses, with the seconds until they end.
@@ -390,11 +401,12 @@ fn problems(urgent: &[Urgent]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_room_that_fills_up_is_announced_with_its_largest_queue() {
+    /// The warnings about a disk that fills, if the largest queue has 9 of `all` bytes.
+    fn warnings(all: u64) -> Vec<String> {
         let (mut watcher, start) = (Watcher::default(), Instant::now());
         let group = watcher.groups.entry(GroupId(1)).or_default();
         group.found.largest = Some((9, "client `backend`".into()));
+        group.found.bytes.0 = all;
         let said = (0..=20).map(|second| {
             let budget = BacklogBudget {
                 memory_bytes: u64::MAX,
@@ -407,9 +419,21 @@ mod tests {
                 watcher.observe_budget(budget, "n", start + Duration::from_secs(second))?;
             watcher.budget_warning("n1", &pressure)
         });
-        let said: Vec<String> = said.flatten().collect();
+        said.flatten().collect()
+    }
+
+    #[test]
+    fn a_small_largest_queue_is_not_blamed_for_a_crowd() {
+        let said = warnings(3_000);
+        assert!(said[0].contains("Many queues hold them"), "{said:?}");
+        assert!(!said[0].contains("let it be read"), "{said:?}");
+    }
+
+    #[test]
+    fn a_room_that_fills_up_is_announced_with_its_largest_queue() {
+        let said = warnings(20);
         let words = "the backlogs on node n1 will reach `session.backlog_disk` in about 10 min";
         assert!(said.len() == 1 && said[0].starts_with(words), "{said:?}");
-        assert!(said[0].contains("client `backend`"), "{said:?}");
+        assert!(said[0].contains("`backend`: let it be read"), "{said:?}");
     }
 }

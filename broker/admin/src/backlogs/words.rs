@@ -57,10 +57,24 @@ pub(super) fn fills(one: &Urgent) -> String {
     )
 }
 
-pub(super) fn budget_fills(node: &str, limit: BacklogLimit, left_s: u64, largest: &str) -> String {
+/// `percent` is the share of the `largest` queue in all backlogs.
+pub(super) fn budget_fills(
+    node: &str,
+    limit: BacklogLimit,
+    left_s: u64,
+    largest: &str,
+    percent: u64,
+) -> String {
+    let advice = if percent < 5 {
+        format!(
+            "Many queues hold them: even the largest, that of {largest}, has less than 5 %. Purge the forgotten sessions that \
+             `flotte ctl sessions` lists"
+        )
+    } else {
+        format!("The largest is that of {largest}: let it be read")
+    };
     format!(
-        "the backlogs on node {node} will reach `{}` in about {}, and the largest queues will then drop messages. The largest is \
-         that of {largest}: let it be read, or {}",
+        "the backlogs on node {node} will reach `{}` in about {}, and the largest queues will then drop messages. {advice}, or {}",
         key(limit),
         time(left_s),
         more_budget(limit)
