@@ -83,7 +83,7 @@ impl Session {
         self.asked.store(true, Ordering::Relaxed);
         let _bulk = match priority {
             Priority::Bulk => self.bulk_permit(envelope.encoded_len()).await?,
-            Priority::Now | Priority::MayWait | Priority::InOrder => None,
+            Priority::Now | Priority::MayWait => None,
         };
         let permit = Arc::clone(&self.permits)
             .acquire_owned()

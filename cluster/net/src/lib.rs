@@ -133,8 +133,6 @@ pub enum Priority {
     Now,
     /// The request and its response may wait briefly to share a frame with other messages.
     MayWait,
-    /// Like `MayWait`, and it never passes another request of this priority.
-    InOrder,
     /// Like `MayWait`, for replicated payloads. Their bytes without a response are limited.
     Bulk,
 }

@@ -28,7 +28,7 @@ use super::pace::Pace;
 
 /// Smaller envelopes pass the large ones, so a CONNECT in an idle group does not wait for other groups' payloads.
 pub const LARGE_FROM: usize = 2 << 10;
-/// Large envelopes wait in one of these lanes, by their priority. The lanes share the window.
+/// Large envelopes wait in one lane for each priority. The lanes share the window.
 pub const LANES: usize = 3;
 
 /// Bounds of one queue.
@@ -155,22 +155,15 @@ impl Outbox {
                 max: self.limits.envelope_bytes_max,
             });
         }
-        let is_small = size < LARGE_FROM;
-        let lane = match priority {
-            _ if !self.pace.is_on() => None,
-            Priority::Now | Priority::MayWait => (!is_small).then_some(0),
-            Priority::InOrder => Some(1),
-            Priority::Bulk if is_small => {
+        if size < LARGE_FROM || !self.pace.is_on() {
+            if priority == Priority::Bulk && self.pace.is_on() {
                 self.unless_closed(self.pace.room_for_small()).await?;
-                None
             }
-            Priority::Bulk => Some(2),
-        };
-        let Some(lane) = lane else {
             return self.enqueue(envelope, size).await;
-        };
+        }
+        let lane = priority as usize;
         let _turn = self.lanes.turns[lane].lock().await;
-        if is_small || self.room(size).await? == size {
+        if self.room(size).await? == size {
             return self.enqueue(envelope, size).await;
         }
         Box::pin(self.push_pieces(envelope, lane)).await
@@ -309,7 +302,7 @@ mod tests {
     use futures::{FutureExt, StreamExt};
 
     use super::*;
-    use crate::window::BYTES_MIN;
+    use crate::window::BYTES_FIRST;
 
     const LIMITS: OutboxLimits = OutboxLimits {
         envelopes_max: 8,
@@ -465,29 +458,25 @@ mod tests {
         /// Polls the pushes in their order, until all are done. Returns what arrived.
         fn finish(&mut self, mut pushes: Vec<BoxFuture<'static, ()>>) -> Vec<Envelope> {
             let mut arrived = Vec::new();
-            for _ in 0..100 {
+            while !pushes.is_empty() {
                 pushes.retain_mut(|push| push.now_or_never().is_none());
-                arrived.extend(self.carry().1);
+                let (bytes, more) = self.carry();
+                assert!(bytes > 0);
+                arrived.extend(more);
             }
-            assert!(pushes.is_empty());
             arrived
         }
     }
 
     const LARGE: usize = 1 << 20;
+    const PRIORITIES: [Priority; LANES] = [Priority::Now, Priority::MayWait, Priority::Bulk];
 
     #[tokio::test]
-    async fn a_small_envelope_passes_a_large_one_unless_both_are_in_order() {
-        for (large, small, order) in [
-            (Priority::Bulk, Priority::Bulk, [2, 1]),
-            (Priority::Now, Priority::MayWait, [2, 1]),
-            (Priority::InOrder, Priority::MayWait, [2, 1]),
-            (Priority::InOrder, Priority::InOrder, [1, 2]),
-        ] {
+    async fn a_small_envelope_passes_a_large_one() {
+        for priority in PRIORITIES {
             let mut wire = Wire::new(true);
-            let arrived = wire.finish(vec![wire.push(1, LARGE, large), wire.push(2, 9, small)]);
-            let sent = order.map(|call| *envelope(call, [LARGE, 9][call as usize - 1]));
-            assert!(arrived == sent, "{large:?} {small:?}");
+            let pushes = vec![wire.push(1, LARGE, priority), wire.push(2, 9, priority)];
+            assert!(wire.finish(pushes) == [*envelope(2, 9), *envelope(1, LARGE)]);
         }
     }
 
@@ -496,7 +485,7 @@ mod tests {
         let mut wire = Wire::new(true);
         let mut push = wire.push(1, LARGE, Priority::Bulk);
         assert!((&mut push).now_or_never().is_none());
-        assert!(wire.carry().0 < BYTES_MIN as usize + 100);
+        assert!(wire.carry().0 < BYTES_FIRST as usize + 100);
     }
 
     #[tokio::test]
@@ -506,7 +495,7 @@ mod tests {
         let queued = (0..1_000)
             .take_while(|_| fits(&wire, Priority::Bulk))
             .count();
-        assert_eq!(queued, 66);
+        assert_eq!(queued, 33);
         assert!(fits(&wire, Priority::Now));
         wire.carry();
         assert!(fits(&wire, Priority::Bulk));
@@ -516,13 +505,10 @@ mod tests {
     async fn an_abandoned_envelope_does_not_arrive_and_frees_its_lane() {
         let mut wire = Wire::new(true);
         assert!(wire.push(1, LARGE, Priority::Bulk).now_or_never().is_none());
-        let lanes = [
-            (2, Priority::Bulk),
-            (3, Priority::InOrder),
-            (4, Priority::Now),
-        ];
+        let lanes = (2..).zip(PRIORITIES);
         let pushes = lanes.map(|(call, priority)| wire.push(call, LARGE, priority));
-        let mut arrived = wire.finish(pushes.into());
+        let pushes = pushes.collect();
+        let mut arrived = wire.finish(pushes);
         arrived.sort_by_key(|envelope| envelope.call);
         assert!(arrived == [2, 3, 4].map(|call| *envelope(call, LARGE)));
     }

@@ -52,12 +52,13 @@ impl Pace {
         self.queued.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Waits for room, and returns how many of `wanted` bytes may be queued. Unless all fit, that is at least a quarter of the window.
+    /// Waits for room, and returns how many of `wanted` bytes may be queued. Unless all fit, that is a quarter of the window, so
+    /// that the confirmations come evenly.
     pub async fn room(&self, wanted: usize) -> usize {
         let wanted = wanted as u64;
         let room = self.until(|size, used| {
-            let room = size.saturating_sub(used).min(wanted);
-            (room >= wanted.min(size / 4)).then_some(room)
+            let room = size.saturating_sub(used);
+            [wanted, size / 4].into_iter().find(|bytes| *bytes <= room)
         });
         room.await as usize
     }
@@ -97,12 +98,12 @@ impl Pace {
     /// Writes the counts into an outbound frame with `bytes` of envelopes.
     pub fn stamp(&self, frame: &mut ControlFrame, bytes: usize) {
         let mut state = self.state.lock();
-        frame.asks = state.window.handle_frame(bytes as u64, Instant::now);
+        match self.is_on() {
+            true => frame.asks = state.window.handle_frame(bytes as u64, Instant::now()),
+            false => state.window.skip_frame(bytes as u64),
+        }
         (frame.sent, frame.received) = (state.window.sent(), state.received);
         state.is_asked = false;
-        if !self.is_on() {
-            state.window.handle_confirmed(frame.sent, Instant::now);
-        }
     }
 
     /// Reads the counts of an inbound frame.
@@ -110,7 +111,9 @@ impl Pace {
         let mut state = self.state.lock();
         state.received = frame.sent;
         state.is_asked |= frame.asks;
-        state.window.handle_confirmed(frame.received, Instant::now);
+        state
+            .window
+            .handle_confirmed(frame.received, Instant::now());
         let frames = state.needs_frame().then(|| state.frames.take()).flatten();
         drop(state);
         frames.into_iter().for_each(Waker::wake);

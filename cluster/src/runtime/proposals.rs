@@ -35,6 +35,8 @@ pub struct ToLeader {
     target: Arc<Mutex<Target>>,
     /// The highest sequence that was sent.
     sent: AtomicU64,
+    /// A batch holds it until the stream has taken all of it. Otherwise a small batch would pass a large one.
+    turn: Arc<tokio::sync::Mutex<()>>,
     /// Cancelling this token ends the proposer's incarnation.
     end: CancellationToken,
 }
@@ -46,6 +48,7 @@ impl ToLeader {
             group,
             target: Arc::default(),
             sent: AtomicU64::new(0),
+            turn: Arc::default(),
             end,
         }
     }
@@ -56,17 +59,20 @@ impl ToLeader {
             to,
             Body::ProposeRequest(request),
             CALL_TIMEOUT,
-            Priority::InOrder,
+            Priority::MayWait,
         );
         let replaced = async move {
             let mut status = replica?.watch();
             let replaced = status.wait_for(|status| Target::is_replaced(to, status.leader));
             replaced.await.ok().map(drop)
         };
+        let turn = Arc::clone(&self.turn);
         Box::pin(async move {
             let call = async {
                 let began = Instant::now();
+                let turn = turn.lock().await;
                 let answer = sent.await.ok()?;
+                drop(turn);
                 // On slow links, the leader needs as long again for each follower. A repeat would only delay it.
                 let limit = CALL_TIMEOUT + FOLLOWERS_MAX * began.elapsed();
                 timeout(limit, answer.wait()).await.ok()
