@@ -321,7 +321,7 @@ impl<T> LeaseTable<T> {
             !watch.cut && now_ns.saturating_sub(watch.sign_ns) < watch.down_after_ns / 2
         };
         let heard = |node| self.watched.get(&node).is_some_and(is_fresh);
-        for victim in self.cuts.victims(self.me, t_ns, now_ns, heard) {
+        for victim in self.cuts.victims(self.me, t_ns, heard) {
             let watch = self.watched.entry(victim);
             watch.and_modify(|watch| watch.cut = true);
         }
@@ -720,6 +720,29 @@ mod tests {
             assert_eq!(table.is_cut(OTHER.node), !is_silent);
             assert!(!table.is_cut(THIRD.node));
         }
+    }
+
+    #[test]
+    fn a_cut_counts_only_up_to_its_latest_report() {
+        let third = NodeRef::new(3, 1);
+        let mut table = table();
+        table.handle_members(&served(&[ME, OTHER, third]), u64::MAX, 0);
+        for now in (50..=T + 100).step_by(50) {
+            if now <= T * 3 / 4 {
+                renew(&mut table, OTHER, 9, "other");
+                table.handle_renewal(Renewal {
+                    node: third,
+                    applied: 9,
+                    unreachable: vec![OTHER.node],
+                    ticket: "third",
+                });
+            }
+            renew(&mut table, ME, 9, "me");
+            table.poll_read(now);
+            table.handle_read(Some(9), now);
+            assert_eq!(table.handle_tick(now), []);
+        }
+        assert!(!table.is_cut(OTHER.node) && !table.is_cut(third.node));
     }
 
     #[test]
