@@ -1,6 +1,7 @@
 //! What reaches a target, also when it hangs or refuses.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_tests::Version::V5;
@@ -214,6 +215,23 @@ fn a_record_that_keeps_failing_alone_becomes_a_dead_letter_whatever_the_status()
     let done = hook.wait(&node, "/queue/messages", 0);
     assert_eq!([&done["dead"], &done["delivered"]], [1, 8]);
     assert!(sinks(&node, &["dead", &hook.name]).contains("500 Internal Server Error"));
+}
+
+#[test]
+fn a_record_that_went_ahead_at_the_end_of_an_outage_is_sent_again_in_its_place() {
+    static IS_OVER: AtomicBool = AtomicBool::new(false);
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "paused": true, "batch_max_messages": 1 }));
+    hook.answer(|payload| {
+        let is_over = IS_OVER.fetch_or(payload == "1", Ordering::Relaxed) || payload == "1";
+        if is_over { 200 } else { 400 }
+    });
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..3).await });
+    sinks(&node, &["resume", &hook.name]);
+    let done = hook.wait(&node, "/queue/messages", 0);
+    assert_eq!([&done["dead"], &done["delivered"]], [0, 3]);
+    let taken = hook.taken.lock().expect("no panic");
+    assert_eq!(column(&taken, "payload"), ["1", "0", "1", "2"]);
 }
 
 #[test]

@@ -62,6 +62,8 @@ struct Pump<'a> {
     next: u64,
     /// The outcomes behind a message without one. They wait, because a lane is settled from its front.
     ahead: BTreeMap<u64, Fate>,
+    /// The publisher of each witness among them that the target has stored.
+    witnesses: BTreeMap<u64, String>,
     /// Why the first message has last failed.
     why: String,
     /// See [`Failure::is_of_place`].
@@ -123,6 +125,7 @@ impl Assignment {
             has_files: false,
             next: 0,
             ahead: BTreeMap::new(),
+            witnesses: BTreeMap::new(),
             why: String::new(),
             is_of_place: false,
             closed_places: BTreeSet::new(),
@@ -306,6 +309,7 @@ impl<'a> Pump<'a> {
         }
         let (began, result) = self.send(&mut batch.items).await;
         let ended = Instant::now();
+        self.keep_order(&batch.items, all[0] > self.next);
         let is_for_good = result.as_ref().is_err_and(Failure::is_for_good);
         let closed = batch
             .items

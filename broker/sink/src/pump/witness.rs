@@ -1,9 +1,10 @@
-//! Finds a later message that a lane can send ahead, and claims enough messages for that.
+//! Finds a later message that a lane can send ahead, claims enough messages for that, and repeats it if it came too early.
 
 use flotte_cluster::handle::{QueuedCopy, Refused, SinkLane};
 use flotte_cluster::wire::AdvanceLane;
 
 use super::Pump;
+use crate::batch::{Item, Progress};
 use crate::record::Stamped;
 
 /// A lane that needs a witness claims up to this much. A claim stays in memory.
@@ -39,6 +40,27 @@ impl Pump<'_> {
             lane.advance(command).await?;
         }
         Ok(may_grow)
+    }
+
+    /// Takes the items of an attempt. If the target has stored a message after a witness of its publisher, that witness is sent again.
+    /// So the last arrivals are always in order.
+    pub(super) fn keep_order(&mut self, items: &[Item], is_witness: bool) {
+        self.witnesses = self.witnesses.split_off(&self.next);
+        let stored = items
+            .iter()
+            .filter(|item| item.progress == Progress::Stored);
+        for item in stored {
+            let publisher = &item.stamped.stamp.client;
+            let too_early = self
+                .witnesses
+                .extract_if(item.number.., |_, other| other == publisher);
+            for (number, _) in too_early {
+                self.ahead.remove(&number);
+            }
+            if is_witness {
+                self.witnesses.insert(item.number, publisher.clone());
+            }
+        }
     }
 
     fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
