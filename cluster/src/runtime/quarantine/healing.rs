@@ -84,8 +84,9 @@ pub async fn heal(
         tokio::time::sleep(ASK_EVERY).await;
     };
     quarantine.write(dir).map_err(failed)?;
-    let (store, old_data) = Store::renew(dir, lock, leader.hello.unwrap_or_default().cluster_id)?;
-    spare_data::mark(&old_data).map_err(failed)?;
+    let cluster_id = leader.hello.unwrap_or_default().cluster_id;
+    let (store, old_data) = Store::renew(dir, lock, cluster_id)?;
+    spare_data::mark(&old_data, cluster_id).map_err(failed)?;
     if fit == Fit::InsteadOfOld {
         spare_data::delete(&old_data).map_err(failed)?;
     }
