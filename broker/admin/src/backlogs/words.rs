@@ -71,7 +71,7 @@ pub(super) fn budget_fills(
              `flotte ctl sessions` lists"
         )
     } else {
-        format!("The largest is that of {largest}: let it be read")
+        format!("The largest is that of {largest}: let it be read, purge it if it is forgotten")
     };
     format!(
         "the backlogs on node {node} will reach `{}` in about {}, and the largest queues will then drop messages. {advice}, or {}",
@@ -142,7 +142,7 @@ fn remedy(one: &Urgent) -> String {
     let action = match (queue.shared, queue.connected) {
         _ if is_of_sink => "See its target with `flotte ctl sinks`",
         (true, true) => "Add members",
-        (true, false) => "No member is connected. Start one",
+        (true, false) => "No member is connected. Start one, purge the sessions of all members",
         (false, true) => "Speed the client up",
         (false, false) => "The client is offline. Bring it back, purge its session",
     };

@@ -20,8 +20,8 @@ const DROPS_FOR_S: u64 = 30;
 const DROPS: [(&str, &str); 3] = [
     (
         DropReason::QueueFull.label(),
-        "the queues of slow or absent subscribers are full: find them with `flotte ctl top --sort drops`, then speed them up, or \
-         raise their limits in `[session]`",
+        "the queues of slow or absent subscribers are full: find them with `flotte ctl top --sort drops`, then speed them up, purge \
+         forgotten ones, or raise their limits in `[session]`",
     ),
     (
         LINK_FULL,
