@@ -63,9 +63,9 @@ def test_the_statement_of_the_guide_and_its_dead_letters(nodes, database):
         until(lambda: database.sql("SELECT id FROM readings WHERE celsius = 200"), hot["id"])
         until(lambda: [letter["id"] for letter in sink.ctl("dead")["items"]], [garbage["id"]])
         payloads = [b"{}", b'{"t": "nan"}', *(b'{"t": %d}' % number for number in range(200))]
-        sink.burst("fast", [("readings/fast", payload) for payload in payloads])
+        sink.burst("fast", [(f"readings/{at % 50}", payload) for at, payload in enumerate(payloads)])
         sink.drains(dead=3, delivered=203)
-    equal(database.sql("SELECT count(DISTINCT at) FROM readings WHERE device = 'fast'"), "200")
+    equal(database.sql("SELECT count(DISTINCT at), count(DISTINCT topic) FROM readings WHERE device = 'fast'"), "200|50")
 
 
 def test_a_reading_for_which_a_trigger_raises_becomes_a_dead_letter(nodes, database):
