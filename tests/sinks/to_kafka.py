@@ -156,6 +156,14 @@ def test_a_forbidden_kafka_topic_of_a_template_holds_up_no_other(nodes, kafka):
     equal(list(dict.fromkeys(payloads(kafka, "split.open")[DEVICES[0]])), sent)
 
 
+def test_more_than_a_batch_passes_a_record_for_a_forbidden_kafka_topic(nodes, kafka):
+    kafka.tool("AclCommand", "--add", "--topic", "pass.closed", "--allow-principal", "User:other", "--operation", "Write")
+    kafka.create("pass.open")
+    with nodes.sink("pass", kafka=secured(kafka, "pass.{{ levels[1] }}"), lanes=1, timeout_ms=600_000, batch_max_bytes=30_000) as sink:
+        sink.burst(DEVICES[0], [("pass/closed", b"x"), *(("pass/open", b"%1000d" % number) for number in range(100))])
+        until(lambda: payloads(kafka, "pass.open"), numbers(100, DEVICES[:1]))
+
+
 def test_a_new_forbidden_kafka_topic_in_each_record_holds_up_no_other(nodes, kafka):
     kafka.tool("AclCommand", "--add", "--topic", "many.closed", "--resource-pattern-type", "prefixed", "--allow-principal", "User:other",
                "--operation", "Write")

@@ -1,7 +1,8 @@
 //! What reaches a target, also when it hangs or refuses.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use flotte_tests::Version::V5;
@@ -232,6 +233,39 @@ fn a_record_that_went_ahead_at_the_end_of_an_outage_is_sent_again_in_its_place()
     assert_eq!([&done["dead"], &done["delivered"]], [0, 3]);
     let taken = hook.taken.lock().expect("no panic");
     assert_eq!(column(&taken, "payload"), ["1", "0", "1", "2"]);
+}
+
+#[test]
+fn the_last_arrivals_of_two_publishers_are_in_order_whenever_an_outage_ends() {
+    let node = Launch::new("one").start();
+    let hooks = Vec::from_iter((1..=10).map(|refusals| {
+        let hook = Hook::add(&node, json!({ "lanes": 1, "paused": true }));
+        let (taken, requests) = (Arc::clone(&hook.taken), AtomicU32::new(0));
+        hook.service.answer(move |request| {
+            if requests.fetch_add(1, Ordering::Relaxed) < refusals {
+                return Reply::With(400, "not yet".into());
+            }
+            let records = request.json.as_array().cloned().unwrap_or_default();
+            taken.lock().expect("no panic").extend(records);
+            Reply::With(200, String::new())
+        });
+        block_on(async {
+            let mut publishers = [guest(&node).await, guest(&node).await];
+            for number in 0..8 {
+                let publisher = &mut publishers[number as usize % 2];
+                publish_numbers(publisher, &hook.topic("a"), number..number + 1).await;
+            }
+        });
+        hook.change(&node, json!({ "paused": false }));
+        hook
+    }));
+    for hook in hooks {
+        assert_eq!(hook.wait(&node, "/queue/messages", 0)["dead"], 0);
+        let all = column(&hook.taken.lock().expect("no panic"), "payload");
+        let last = |number: u32| all.iter().rposition(|one| *one == number.to_string());
+        let is_before = |number| last(number).is_some() && last(number) < last(number + 2);
+        assert!((0..6).all(is_before), "{all:?}");
+    }
 }
 
 #[test]

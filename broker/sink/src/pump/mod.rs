@@ -169,7 +169,8 @@ impl<'a> Pump<'a> {
             && let Some(view) = lane.view()
         {
             if view.first > self.next {
-                (self.next, self.ahead) = (view.first, BTreeMap::new());
+                self.next = view.first;
+                (self.ahead, self.witnesses) = Default::default();
             }
             let claim_in = self.claim_in(&view).filter(|_| is_active && self.claims());
             if view.limits != limits {
@@ -258,8 +259,9 @@ impl<'a> Pump<'a> {
             return self.bury_first().await;
         }
         let bytes_max = self.plan.settings.batch_max_bytes.into();
+        let end = self.next_witness().unwrap_or(claimed_end);
         let mut next = self
-            .attempt(self.waiting(self.course.size(), bytes_max, claimed_end))
+            .attempt(self.waiting(self.course.size(), bytes_max, end))
             .await?;
         while next == Next::Witness {
             next = match self.find_witness().await? {
@@ -285,13 +287,30 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// The first claimed messages without an outcome.
-    fn waiting(&self, count: usize, bytes: u64, claimed_end: u64) -> Vec<QueuedCopy> {
-        let lane = &self.assignment.lane;
-        let mut copies = lane.page(self.next, count + self.ahead.len(), bytes);
-        copies
-            .retain(|copy| copy.sequence < claimed_end && !self.ahead.contains_key(&copy.sequence));
-        copies.truncate(count);
+    /// The first messages without an outcome, below `end`. Only these count against the limits.
+    fn waiting(&self, count: usize, bytes: u64, end: u64) -> Vec<QueuedCopy> {
+        let (mut copies, mut from, mut taken) = (Vec::new(), self.next, 0);
+        for stop in self
+            .ahead
+            .keys()
+            .copied()
+            .take_while(|at| *at < end)
+            .chain([end])
+        {
+            let gap = stop.saturating_sub(from) as usize;
+            if gap > 0 {
+                let lane = &self.assignment.lane;
+                let page = lane.page(from, gap.min(count - copies.len()), bytes - taken);
+                let messages = page.iter().filter_map(|copy| copy.message.as_ref());
+                taken += messages.map(|message| message.held_bytes()).sum::<u64>();
+                let is_whole = page.len() == gap;
+                copies.extend(page);
+                if !is_whole || copies.len() == count || taken >= bytes {
+                    break;
+                }
+            }
+            from = stop + 1;
+        }
         copies
     }
 

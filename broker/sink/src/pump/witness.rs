@@ -63,6 +63,12 @@ impl Pump<'_> {
         }
     }
 
+    /// The number of the next witness that the target has stored. A batch ends there, because that one may have to follow it.
+    pub(super) fn next_witness(&self) -> Option<u64> {
+        let (number, _) = self.witnesses.range(self.next + 1..).next()?;
+        Some(*number)
+    }
+
     fn choose_witness(&mut self, claimed_end: u64) -> Option<QueuedCopy> {
         let count = claimed_end.saturating_sub(self.next) as usize;
         let copies = self.waiting(count, u64::MAX, claimed_end);

@@ -1,5 +1,10 @@
 //! What the producers of a sink on one node know about topics. They share it, or a key would alternate between two partitions after
 //! their number has changed.
+//!
+//! A missing or forbidden topic is *closed*. Its records wait for a *grace*, and may hold up their lane meanwhile. So that wait is bounded:
+//!
+//! 1. A topic that is found just after a grace has run out *follows* that one, and gets only a short grace.
+//! 2. An operator may open topics one by one. So a grace begins again when another topic opens after a long time, but only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +21,8 @@ const LEADERS_FOR: Duration = Duration::from_secs(60);
 const CLOSE_TOGETHER: Duration = Duration::from_secs(1);
 /// A template may name any number of topics. More than these are asked for again.
 const TOPICS_MAX: usize = 10_000;
-/// If this many closed topics appear without a long pause, they share one grace. A client may name a new one in each message.
-const FLOOD_MIN: u32 = 100;
+/// A closed topic follows a grace that has run out within this time. A client may name a new one in each message.
+const FOLLOWS_WITHIN: Duration = Duration::from_secs(10);
 /// The brokers make a topic by themselves within this time.
 const MADE_WITHIN: Duration = Duration::from_secs(3);
 
@@ -34,16 +39,24 @@ pub(super) struct Topics {
 struct Events {
     /// When any topic has last taken records.
     stored_at: Option<Instant>,
-    /// When one has last done so after it was closed for long. An operator may be opening them one by one.
-    opened_at: Option<Instant>,
-    /// When the first and the last of the recent closed topics appeared, and their count.
-    appeared: Option<(Instant, Instant, u32)>,
+    /// Since when the last topic whose grace has run out was closed, and when that happened.
+    expired: Option<(Instant, Instant)>,
 }
 
 #[derive(Default)]
 struct Known {
     leaders: Option<(Leaders, Instant)>,
-    closed_since: Option<Instant>,
+    closed: Option<Closed>,
+}
+
+struct Closed {
+    /// A topic that follows another has the time of that.
+    since: Instant,
+    /// The end of its grace.
+    until: Instant,
+    is_follower: bool,
+    is_renewed: bool,
+    has_expired: bool,
 }
 
 impl Topics {
@@ -68,42 +81,41 @@ impl Topics {
     }
 
     pub fn handle_stored(&self, topic: &str, grace: Duration) {
-        let closed_since = self.with(topic, |known| known.closed_since.take());
-        let (mut events, now) = (self.events.lock(), Instant::now());
-        events.stored_at = Some(now);
-        if closed_since.is_some_and(|since| now > since + grace / 4) {
-            events.opened_at = Some(now);
+        let now = Instant::now();
+        self.events.lock().stored_at = Some(now);
+        let closed = self.with(topic, |known| known.closed.take());
+        if closed.is_some_and(|one| now > one.since + grace / 4 && !one.is_follower) {
+            let mut all = self.all.lock();
+            let others = all.values_mut().filter_map(|known| known.closed.as_mut());
+            for other in others.filter(|other| !other.is_renewed) {
+                (other.until, other.is_renewed) = (now + grace, true);
+            }
         }
     }
 
-    /// What a missing or forbidden topic says about its records. For `grace` it is only away: the brokers or an operator may be making it.
+    /// What a closed topic says about its records. During its grace it is only away: the brokers or an operator may be making it.
     pub fn handle_closed(&self, topic: &str, grace: Duration) -> Answer {
-        let now = Instant::now();
-        let (is_new, since) = self.with(topic, |known| {
-            (
-                known.closed_since.is_none(),
-                *known.closed_since.get_or_insert(now),
-            )
-        });
-        let mut events = self.events.lock();
-        if is_new {
-            let recent = events
-                .appeared
-                .filter(|(_, last, _)| now < *last + 2 * grace);
-            let (first, _, count) = recent.unwrap_or((now, now, 0));
-            events.appeared = Some((first, now, count.saturating_add(1)));
-        }
-        let began = match events.appeared {
-            Some((first, _, FLOOD_MIN..)) if now > since + MADE_WITHIN => first.min(since),
-            _ => since,
-        };
-        if now < began.max(events.opened_at.unwrap_or(began)) + grace {
-            Answer::Away
-        } else if events.stored_at > Some(began + CLOSE_TOGETHER) {
+        let (mut events, now) = (self.events.lock(), Instant::now());
+        let followed = events.expired.filter(|(_, at)| now < *at + FOLLOWS_WITHIN);
+        self.with(topic, |known| {
+            let closed = known.closed.get_or_insert(Closed {
+                since: followed.map_or(now, |(since, _)| since),
+                until: now + followed.map_or(grace, |_| MADE_WITHIN.min(grace)),
+                is_follower: followed.is_some(),
+                is_renewed: false,
+                has_expired: false,
+            });
+            if now < closed.until {
+                return Answer::Away;
+            }
+            if events.stored_at <= Some(closed.since + CLOSE_TOGETHER) {
+                return Answer::Failed;
+            }
+            if !std::mem::replace(&mut closed.has_expired, true) {
+                events.expired = Some((closed.since, now));
+            }
             Answer::Unsendable
-        } else {
-            Answer::Failed
-        }
+        })
     }
 
     fn with<T>(&self, topic: &str, change: impl FnOnce(&mut Known) -> T) -> T {
@@ -146,18 +158,47 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_closed_topics_shares_one_grace() {
+    async fn a_grace_begins_again_only_once() {
         let (topics, grace) = (Topics::default(), Duration::from_secs(60));
-        for number in 0..FLOOD_MIN {
-            assert_eq!(
-                topics.handle_closed(&number.to_string(), grace),
-                Answer::Away
-            );
-            topics.handle_stored("good", grace);
-            tokio::time::sleep(grace / 50).await;
+        for late in ["x", "y", "z"] {
+            assert_eq!(topics.handle_closed("a", grace), Answer::Away);
+            assert_eq!(topics.handle_closed(late, grace), Answer::Away);
+            tokio::time::sleep(grace / 2).await;
+            topics.handle_stored(late, grace);
         }
-        assert_eq!(topics.handle_closed("new", grace), Answer::Away);
-        tokio::time::sleep(2 * MADE_WITHIN).await;
-        assert_eq!(topics.handle_closed("new", grace), Answer::Unsendable);
+        assert_eq!(topics.handle_closed("a", grace), Answer::Unsendable);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_topics_that_follow_each_other_share_one_grace() {
+        let (topics, grace) = (Topics::default(), Duration::from_secs(60));
+        assert_eq!(topics.handle_closed("first", grace), Answer::Away);
+        tokio::time::sleep(grace).await;
+        topics.handle_stored("good", grace);
+        assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
+        for next in ["a", "b", "c", "d", "e", "f"] {
+            assert_eq!(topics.handle_closed(next, grace), Answer::Away);
+            tokio::time::sleep(MADE_WITHIN).await;
+            assert_eq!(topics.handle_closed(next, grace), Answer::Unsendable);
+        }
+        tokio::time::sleep(FOLLOWS_WITHIN).await;
+        assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
+        assert_eq!(topics.handle_closed("good", grace), Answer::Away);
+        tokio::time::sleep(grace / 2).await;
+        assert_eq!(topics.handle_closed("good", grace), Answer::Away);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn topics_that_the_brokers_have_made_shorten_no_grace() {
+        let (topics, grace) = (Topics::default(), Duration::from_secs(60));
+        for made in (0..200).map(|number| number.to_string()) {
+            assert_eq!(topics.handle_closed(&made, grace), Answer::Away);
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            topics.handle_stored(&made, grace);
+        }
+        assert_eq!(topics.handle_closed("0", grace), Answer::Away);
+        tokio::time::sleep(grace / 2).await;
+        topics.handle_stored("1", grace);
+        assert_eq!(topics.handle_closed("0", grace), Answer::Away);
     }
 }
