@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, usage_of_open};
-use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::open::Arrived;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{Open, UsageAsked};
@@ -14,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::Cluster;
-use crate::runtime::{FarUsage, Incarnation, far_groups, is_near_a_limit};
+use crate::runtime::{FarUsage, Incarnation, far_groups, is_near_a_limit, may_commit};
 
 /// An epoch that was the newest this long ago is good enough. If the client has connected elsewhere since, it needs two commits.
 const EPOCH_FRESH: Duration = Duration::from_millis(50);
@@ -70,14 +69,10 @@ impl Cluster {
         group.is_some_and(|group| self.node.current_machine(group).is_some())
     }
 
-    /// Tells whether a client's group still answers this node. An Open that waits for such a group is slow, not lost.
-    pub fn is_group_answering(&self, client: &[u8]) -> bool {
-        let incarnation = self.node.incarnation().filter(|_| self.node.lease.held());
-        incarnation.is_some_and(|incarnation| {
-            !incarnation
-                .proposers
-                .is_stalled(incarnation.group_of(client), BatchStream::Usual)
-        })
+    /// Tells whether a client's group may still commit. An Open that waits for such a group is slow, not lost.
+    pub fn may_group_commit(&self, client: &[u8]) -> bool {
+        let group = self.group_of(client).filter(|_| self.node.lease.held());
+        group.is_some_and(|group| may_commit(&self.node, group))
     }
 
     /// Prepares [`Cluster::open`]. Returns at once if this node has replicas of all groups, and they have caught up.

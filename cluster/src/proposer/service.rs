@@ -1,6 +1,7 @@
 //! The task that moves one proposer's batches to the group's leader and its replies back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
@@ -135,6 +136,11 @@ impl Proposer {
     /// Whether commands have waited for some seconds without any answer.
     pub fn is_silent(&self) -> bool {
         self.queue.is_silent()
+    }
+
+    /// How long commands have waited without any answer.
+    pub fn silence(&self) -> Duration {
+        self.queue.silence()
     }
 
     /// Resolves when there is capacity for more.

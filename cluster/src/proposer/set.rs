@@ -1,6 +1,7 @@
 //! All proposers of one incarnation: one for the meta group, and one for each stream of each session group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::ledger::BatchStream;
@@ -120,6 +121,12 @@ impl Proposers {
     pub fn is_silent(&self, group: GroupId, stream: BatchStream) -> bool {
         let proposer = self.0.get(&(group, stream));
         proposer.is_some_and(Proposer::is_silent)
+    }
+
+    /// The groups that have left commands without any answer for at least this time, in their order.
+    pub fn silent_for(&self, time: Duration) -> Vec<GroupId> {
+        let silent = self.0.iter().filter(|(_, one)| one.silence() >= time);
+        Vec::from_iter(BTreeSet::from_iter(silent.map(|((group, _), _)| *group)))
     }
 
     /// The unanswered proposals of each group, for metrics.

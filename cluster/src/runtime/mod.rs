@@ -64,3 +64,4 @@ pub use start::{StartError, start};
 pub use status::absence::Absence;
 pub use status::model::{GroupStatus, NodeStatus, State, Status};
 pub use status::problems::groups_named;
+pub use status::quorums::may_commit;

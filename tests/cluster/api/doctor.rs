@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use flotte_tests::broker::START_LIMIT;
-use flotte_tests::cluster::{launches, steady};
+use flotte_tests::cluster::{NODE_DOWN_AFTER, launches, steady};
 use flotte_tests::dns::Dns;
 use flotte_tests::ports::free_address;
 use flotte_tests::run::until_blocking;
@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::ctl_json::json_of;
 use super::nodes::{get, list};
 use crate::common::ctl;
+use crate::large::without_replica::come;
 use crate::listeners::openssl::Files;
 use crate::listeners::tls::asking;
 use flotte_tests::faults::preload::{Upset, Upsets};
@@ -269,4 +270,24 @@ fn a_ca_that_ends_soon_is_named() {
         "n1 certificates warn",
         "the CA `CN=root` of `fleet` expires at",
     );
+}
+
+#[test]
+fn a_client_waits_for_a_slow_group_and_the_status_names_its_silence() {
+    let upsets = Upsets::new();
+    let launch = Launch::new("n1")
+        .down_after(NODE_DOWN_AFTER)
+        .env("FLOTTE_MQTT__CONNECT_TIMEOUT_S", 60);
+    let node = upsets.load(1, launch).start();
+    // That is longer than the usual wait of a CONNECT.
+    upsets.set(1, Upset::slow_disk(Duration::from_secs(16)));
+    let address = node.mqtt();
+    let client = std::thread::spawn(move || block_on(async { drop(come(address, "slow").await) }));
+    wait_problem(&node, "no answer from group");
+    upsets.set(1, Upset::NONE);
+    client.join().expect("it is accepted");
+    until_blocking(START_LIMIT, "the problem ends", || {
+        let problems = get(&node, "/status")["problems"].to_string();
+        (!problems.contains("no answer from")).then_some(())
+    });
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::tick;
 use flotte_cluster_net::Priority;
+use flotte_cluster_state::meta::MetaState;
 use futures::future::join_all;
 
 use crate::runtime::incarnation::read_index::ask_read_index;
@@ -52,13 +53,26 @@ pub async fn all_have_quorum(node: &Node) -> bool {
     !join_all(probes).await.contains(&false) && node.lease.held()
 }
 
+/// Tells whether a group may still commit, as far as this node knows without asking.
+pub fn may_commit(node: &Node, group: GroupId) -> bool {
+    let is_lost = node.without_quorum.lock().contains(&group);
+    let meta = node.meta.read();
+    let has_majority = meta.placement().get(&group).is_some_and(|assigned| {
+        let members = assigned.members.iter();
+        members.filter(|id| is_there(node, &meta, **id)).count() * 2 > assigned.members.len()
+    });
+    has_majority && !is_lost
+}
+
+fn is_there(node: &Node, meta: &MetaState, id: NodeId) -> bool {
+    let is_up = meta.members().get(&id).is_some_and(|member| member.up);
+    is_up && (id == node.id || node.network.connected(id))
+}
+
 /// The groups that may have no quorum, each with the nodes that may lead it.
 fn suspects(node: &Node) -> BTreeMap<GroupId, Vec<NodeId>> {
     let meta = node.meta.read();
-    let is_there = |id: &NodeId| {
-        let is_up = meta.members().get(id).is_some_and(|member| member.up);
-        is_up && (*id == node.id || node.network.connected(*id))
-    };
+    let is_there = |id: &NodeId| is_there(node, &meta, *id);
     let suspects = meta.placement().iter().filter_map(|(group, assigned)| {
         let holders = match assigned.moving {
             // A move that began below feature level 9 does not name its former members.

@@ -18,6 +18,9 @@ use crate::runtime::members::voter_change::LAG_MAX;
 use crate::runtime::node::Node;
 use crate::runtime::{devices, quarantine};
 
+/// Publishers give up after this time by default.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
 pub struct Reporter {
     pub node: Arc<Node>,
     pub membership: Arc<Membership>,
@@ -182,7 +185,24 @@ impl Reporter {
         let urgent = [fatal, failure, self.membership.rival()].into_iter();
         let disks = status.quarantined.iter().cloned().chain(self.own_disk());
         let problems = urgent.flatten().chain(disks).chain(view.problems());
+        let problems = problems.chain(self.silent_groups(status));
         problems.chain(self.unfit_groups()).collect()
+    }
+
+    /// A group may have a quorum and a leader, and still commit nothing.
+    fn silent_groups(&self, status: &Status) -> Option<String> {
+        let incarnation = self.node.incarnation();
+        let incarnation = incarnation.filter(|_| status.state == State::Up)?;
+        let mut groups = incarnation.proposers.silent_for(SILENCE_MAX);
+        groups.retain(|id| !status.without_quorum.contains(id));
+        (!groups.is_empty()).then(|| {
+            format!(
+                "no answer from {} for {} s or more, so clients and messages wait: `flotte ctl groups` names the nodes. Check the \
+                 round trips between them, and their disks with `flotte ctl doctor`",
+                groups_named(&groups),
+                SILENCE_MAX.as_secs()
+            )
+        })
     }
 
     fn own_disk(&self) -> impl Iterator<Item = String> {

@@ -185,8 +185,15 @@ impl Queue {
 
     /// Like [`Queue::is_stalled`], but the time in which no command waited does not count.
     pub fn is_silent(&self) -> bool {
-        let busy_since = self.state.lock().busy_since;
-        busy_since.is_some_and(|since| since.elapsed() >= MOVING) && self.is_stalled()
+        self.silence() >= MOVING
+    }
+
+    /// How long commands have waited without any answer.
+    pub fn silence(&self) -> Duration {
+        let state = self.state.lock();
+        let since = state.busy_since.max(state.answered_at);
+        let since = since.filter(|_| state.pending().commands > 0);
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Resolves when a full queue has room again, or is closed.

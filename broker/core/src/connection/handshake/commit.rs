@@ -27,7 +27,7 @@ pub(super) const REST_BYTES_MAX: usize = 64 << 10;
 /// How long the handshake continues after the client closes its sending side, because the client may still read. After this time
 /// it has most likely connected elsewhere.
 pub(super) const ENDED_MS: u64 = 500;
-/// How many times a CONNECT waits for the usual limit, while its group is slow but answers.
+/// How many times a CONNECT waits for the usual limit, while its group is slow but has its majority.
 const WAITS_MAX: u32 = 4;
 
 /// The state of a client that waits for its CONNACK.
@@ -229,7 +229,7 @@ impl Arrival {
                 answer = &mut *opening => return Some(answer),
                 () = &mut limit => {
                     // A refused client would only come back and join the end of the same queue.
-                    let is_slow = shared.cluster().is_group_answering(admitted.client.as_bytes());
+                    let is_slow = shared.cluster().may_group_commit(admitted.client.as_bytes());
                     if !reads || !is_slow || waits == WAITS_MAX {
                         return None;
                     }
