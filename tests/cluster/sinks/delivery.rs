@@ -262,7 +262,10 @@ fn the_last_arrivals_of_two_publishers_are_in_order_whenever_an_outage_ends() {
     for hook in hooks {
         assert_eq!(hook.wait(&node, "/queue/messages", 0)["dead"], 0);
         let all = column(&hook.taken.lock().expect("no panic"), "payload");
-        let last = |number: u32| all.iter().rposition(|one| *one == number.to_string());
+        let last = |number: u32| {
+            let payload = json!(number.to_string());
+            all.iter().rposition(|one| *one == payload)
+        };
         let is_before = |number| last(number).is_some() && last(number) < last(number + 2);
         assert!((0..6).all(is_before), "{all:?}");
     }

@@ -3,7 +3,7 @@
 //!
 //! A missing or forbidden topic is *closed*. Its records wait for a *grace*, and may hold up their lane meanwhile. So that wait is bounded:
 //!
-//! 1. A topic that is found just after a grace has run out *follows* that one, and gets only a short grace.
+//! 1. A topic that is found just after a grace has run out *follows* that one. Its grace is short if it holds up a lane.
 //! 2. An operator may open topics one by one. So a grace begins again when another topic opens after a long time, but only once.
 
 use std::collections::BTreeMap;
@@ -50,11 +50,11 @@ struct Known {
 }
 
 struct Closed {
-    /// A topic that follows another has the time of that.
     since: Instant,
     /// The end of its grace.
     until: Instant,
-    is_follower: bool,
+    /// Since when the topic that it follows was closed.
+    follows: Option<Instant>,
     is_renewed: bool,
     has_expired: bool,
 }
@@ -84,7 +84,7 @@ impl Topics {
         let now = Instant::now();
         self.events.lock().stored_at = Some(now);
         let closed = self.with(topic, |known| known.closed.take());
-        if closed.is_some_and(|one| now > one.since + grace / 4 && !one.is_follower) {
+        if closed.is_some_and(|one| now > one.since + grace / 4) {
             let mut all = self.all.lock();
             let others = all.values_mut().filter_map(|known| known.closed.as_mut());
             for other in others.filter(|other| !other.is_renewed) {
@@ -99,9 +99,9 @@ impl Topics {
         let followed = events.expired.filter(|(_, at)| now < *at + FOLLOWS_WITHIN);
         self.with(topic, |known| {
             let closed = known.closed.get_or_insert(Closed {
-                since: followed.map_or(now, |(since, _)| since),
-                until: now + followed.map_or(grace, |_| MADE_WITHIN.min(grace)),
-                is_follower: followed.is_some(),
+                since: now,
+                until: now + grace,
+                follows: followed.map(|(since, _)| since),
                 is_renewed: false,
                 has_expired: false,
             });
@@ -116,6 +116,18 @@ impl Topics {
             }
             Answer::Unsendable
         })
+    }
+
+    /// The records of closed topics fill a batch, so no others pass. Call it for each of these topics.
+    pub fn handle_blocking(&self, topic: &str) {
+        self.with(topic, |known| {
+            if let Some(closed) = &mut known.closed
+                && let Some(since) = closed.follows.take()
+            {
+                closed.until = closed.until.min(closed.since + MADE_WITHIN);
+                closed.since = since;
+            }
+        });
     }
 
     fn with<T>(&self, topic: &str, change: impl FnOnce(&mut Known) -> T) -> T {
@@ -170,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn closed_topics_that_follow_each_other_share_one_grace() {
+    async fn closed_topics_that_block_a_lane_in_turn_share_one_grace() {
         let (topics, grace) = (Topics::default(), Duration::from_secs(60));
         assert_eq!(topics.handle_closed("first", grace), Answer::Away);
         tokio::time::sleep(grace).await;
@@ -178,12 +190,15 @@ mod tests {
         assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
         for next in ["a", "b", "c", "d", "e", "f"] {
             assert_eq!(topics.handle_closed(next, grace), Answer::Away);
+            topics.handle_blocking(next);
             tokio::time::sleep(MADE_WITHIN).await;
             assert_eq!(topics.handle_closed(next, grace), Answer::Unsendable);
+            assert_eq!(topics.handle_closed("harmless", grace), Answer::Away);
         }
         tokio::time::sleep(FOLLOWS_WITHIN).await;
         assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
         assert_eq!(topics.handle_closed("good", grace), Answer::Away);
+        topics.handle_blocking("good");
         tokio::time::sleep(grace / 2).await;
         assert_eq!(topics.handle_closed("good", grace), Answer::Away);
     }
