@@ -21,7 +21,7 @@ use flotte_config::{Config, Loaded, Sources};
 use flotte_core::activity::{Reports, Ring};
 use flotte_core::admission::{Admission, watch_memory};
 use flotte_core::connection::Workers;
-use flotte_core::drain::legacy_sessions;
+use flotte_core::drain::{legacy_sessions, newcomers};
 use flotte_core::listener::Listener;
 use flotte_core::metrics;
 use flotte_core::notices::Notices;
@@ -241,6 +241,9 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
     tokio::spawn(flotte_core::users::enforce(Arc::clone(shared)));
     tokio::spawn(flotte_core::bans::enforce(Arc::clone(shared)));
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
+    if shared.config.cluster.rebalance_after_join {
+        tokio::spawn(newcomers::rebalance_after_joins(Arc::clone(shared)));
+    }
     tokio::spawn(Arc::clone(shared).maintain_events());
     tokio::spawn(publish_client_events(Arc::clone(shared)));
     tokio::spawn(flotte_core::state::begin_presence(Arc::clone(shared)));

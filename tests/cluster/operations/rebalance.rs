@@ -1,12 +1,16 @@
-//! `flotte ctl rebalance` spreads clients evenly over the nodes.
+//! A rebalance spreads clients evenly over the nodes: by `flotte ctl rebalance`, or after a join.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotte_tests::cluster::steady;
 use flotte_tests::packets::Connect;
+use flotte_tests::ports::free_address;
 use flotte_tests::run::{patience, until};
 use flotte_tests::wire::prop;
-use flotte_tests::{Client, Cluster, Version, admin, block_on, connect, fresh, props, will};
+use flotte_tests::{
+    Client, Cluster, Launch, Version, admin, block_on, connect, fresh, props, will,
+};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
@@ -108,6 +112,31 @@ fn clients_are_spread_evenly_when_an_operator_says_so() {
         let moved = tokio::time::timeout(patience(), moved.notified()).await;
         moved.expect("a client with a durable session has moved");
         watcher.expect_silence(Duration::from_millis(100)).await;
+    });
+}
+
+#[test]
+fn a_node_that_joins_gets_its_share_of_the_clients_without_a_command() {
+    block_on(async {
+        let automatic = |launch| steady(launch).env("FLOTTE_CLUSTER__REBALANCE_AFTER_JOIN", true);
+        let mut cluster = Cluster::start_with(automatic);
+        let mut moving = JoinSet::new();
+        for node in (0..NODES).cycle().take(12) {
+            let packet = durable(Version::V5, &fresh("d"));
+            let client = Client::connect(cluster.mqtt(node), Version::V5, packet.clone()).await;
+            moving.spawn(follow(client, packet, Arc::default()));
+        }
+        let joining = automatic(Launch::new("n4"))
+            .bind("cluster", free_address())
+            .arg("--join")
+            .arg(cluster.nodes[0].cluster().to_string());
+        cluster.nodes.push(joining.spawn());
+        cluster.wait_ready();
+        until(Duration::from_secs(90), "each node has three", async || {
+            (counts(&cluster) == [3; 4]).then_some(())
+        })
+        .await;
+        assert!(moving.try_join_next().is_none(), "a client failed");
     });
 }
 

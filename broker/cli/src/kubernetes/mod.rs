@@ -50,6 +50,9 @@ pub enum Command {
         /// How long the nodes may take to leave.
         #[arg(long, value_name = "SECONDS")]
         timeout: u32,
+        /// An autoscaler sets the size: fail if the set would shrink, and let no node leave.
+        #[arg(long)]
+        autoscaled: bool,
     },
     /// Create or change sinks through the node in a pod. Other sinks stay.
     Sinks {
@@ -91,10 +94,17 @@ impl Command {
                 set,
                 replicas,
                 timeout,
+                autoscaled,
             } => {
                 let api = api()?;
                 placement::check(&api, &set)?;
-                scale::prepare(&api, &set, replicas, Duration::from_secs(timeout.into()))?;
+                let sizing = if autoscaled {
+                    scale::Sizing::Autoscaled
+                } else {
+                    scale::Sizing::Manual
+                };
+                let limit = Duration::from_secs(timeout.into());
+                scale::prepare(&api, &set, replicas, sizing, limit)?;
             }
             Self::Sinks { pod, set, timeout } => {
                 sinks::set(&api()?, &pod, set, Duration::from_secs(timeout.into()))?;

@@ -11,26 +11,53 @@ use super::api::{ANSWER_TIMEOUT, ApiServer, HookError};
 use super::rollout;
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The chart gives this annotation to a set that has an autoscaler.
+const AUTOSCALED: &str = "flotte/autoscaled";
+
+/// Who decides the size of a set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sizing {
+    Manual,
+    /// The set may be larger than the values say. So a smaller size is outdated, and no wish to remove nodes.
+    Autoscaled,
+}
 
 /// Returns when no pod above `replicas` is a member. It fails only if the set shrinks: any other upgrade may be the one that
-/// repairs a broken cluster.
+/// repairs a broken cluster. `sizing` is that of the next revision. No node leaves if either revision has an autoscaler.
 pub(super) fn prepare(
     api: &ApiServer,
     name: &str,
     replicas: u16,
+    sizing: Sizing,
     limit: Duration,
 ) -> Result<(), HookError> {
+    let deadline = Instant::now() + limit;
+    rollout::wait(api, name, Instant::now() + limit / 2);
+    // An autoscaler may have added a pod during the wait.
     let Some(current) = api.replicas(name)? else {
         note(format_args!("there is no StatefulSet {name} yet"));
         return Ok(());
     };
+    // The hook of an older chart may not read the set.
+    let live = api.stateful_set(name).unwrap_or_default();
+    let was_autoscaled = live["metadata"]["annotations"][AUTOSCALED] == "true";
     let set = Set {
         name,
         current,
         replicas: replicas.into(),
+        sizing: if was_autoscaled {
+            Sizing::Autoscaled
+        } else {
+            sizing
+        },
     };
-    let deadline = Instant::now() + limit;
-    rollout::wait(api, name, Instant::now() + limit / 2);
+    if set.sizing == Sizing::Autoscaled && current > set.replicas {
+        return Err(HookError::Refused(format!(
+            "{name} has {current} pods, and does not shrink to {replicas} while it has or gets an autoscaler. Upgrade with the \
+             values that you want and with replicas={current}. If this was a rollback, Helm now waits for it: first delete the \
+             Secret of this release that has the label status=pending-rollback"
+        )));
+    }
     loop {
         match set.advance(api, deadline) {
             Ok(true) => return Ok(()),
@@ -62,6 +89,7 @@ struct Set<'a> {
     /// The number of pods that it has now.
     current: u64,
     replicas: u64,
+    sizing: Sizing,
 }
 
 impl Set<'_> {
@@ -117,6 +145,9 @@ impl Set<'_> {
         if let Some((_, node)) = stay.iter().find(|(_, node)| node.leaving) {
             return Ok(Some(vec!["leave", "--stay", &node.name]));
         }
+        if self.sizing == Sizing::Autoscaled {
+            return Ok(None);
+        }
         // Members that are down go first, while the others still form a majority. The last node of a zone goes last.
         let is_down = |node: &Node| node.state != "up";
         let has_mate = |node: &Node| {
@@ -162,6 +193,10 @@ mod tests {
 
     /// `members` are names, each optionally with `@zone`, and then with `:down` or `:leaving`.
     fn next(replicas: u64, members: &str) -> String {
+        next_with(Sizing::Manual, replicas, members)
+    }
+
+    fn next_with(sizing: Sizing, replicas: u64, members: &str) -> String {
         let member = |word: &str| {
             let (name, fate) = word.split_once(':').unwrap_or((word, ""));
             let (name, zone) = (name.split('@').next(), name.split('@').nth(1));
@@ -178,6 +213,7 @@ mod tests {
             name: "f",
             current: members.len() as u64,
             replicas,
+            sizing,
         }
         .next(&members);
         next.map_or_else(
@@ -204,6 +240,13 @@ mod tests {
         ] {
             assert_eq!(next(replicas, members), expected, "{members}");
         }
+    }
+
+    #[test]
+    fn with_an_autoscaler_no_member_leaves_even_if_its_pod_is_gone() {
+        let next = |members| next_with(Sizing::Autoscaled, 3, members);
+        assert_eq!(next("f-0 f-1 f-2 f-3:down"), "");
+        assert_eq!(next("f-0 f-1 f-2:leaving"), "leave --stay f-2");
     }
 
     #[test]

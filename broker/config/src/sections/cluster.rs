@@ -68,6 +68,9 @@ section! {
         /// The time limit for disconnecting clients when a node drains or stops. Each client first receives its queued messages.
         /// After the limit, the remaining connections are closed.
         drain_timeout_s: u32 = 10, in 0..=3_600;
+        /// Whether the clients are spread evenly, as by `flotte ctl rebalance`, once a new member has its replicas. This disconnects
+        /// some clients. Use the same value on all nodes.
+        rebalance_after_join: bool = false;
         /// The replicas of a node that is Down for this time are made anew on other nodes. The node stays a member and may return.
         /// A node takes such a replica only if it stays well within its limits. 0: never. Use the same value on all nodes.
         replace_after_s: u64 = 600, in 0..=315_360_000;

@@ -9,6 +9,7 @@
 //! serve it. The client is notified only after the commit. An earlier reconnect would be a takeover and publish its will.
 
 pub mod legacy_sessions;
+pub mod newcomers;
 pub mod rebalance;
 
 use std::sync::Arc;

@@ -17,8 +17,8 @@ use crate::drain;
 use crate::session::Session;
 use crate::state::Shared;
 
-/// Maximum number of passes. MQTT 3.x clients get no server reference and may return to the same node.
-const PASSES_MAX: u32 = 10;
+/// Maximum number of passes without progress. Clients may always return to the same node.
+const FUTILE_PASSES_MAX: u32 = 10;
 /// Timeout of one pass.
 const PASS_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks of whether a pass is finished.
@@ -106,11 +106,18 @@ fn pick_clients(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Sessio
 }
 
 async fn run(cluster: &Cluster) {
-    for _ in 0..PASSES_MAX {
+    let mut progress = Progress::default();
+    loop {
         let loads = answers(cluster).await;
         let counts: Vec<u64> = loads.iter().map(|(_, clients)| *clients).collect();
         if is_even(&counts) {
             info!(?counts, "clients are spread evenly");
+            return;
+        }
+        if !progress.allows_a_pass(&counts) {
+            warn!(
+                "clients are not spread evenly: they return to the same node, or their sessions cannot move"
+            );
             return;
         }
         let (sheds, to) = plan(&loads);
@@ -133,9 +140,31 @@ async fn run(cluster: &Cluster) {
             return;
         }
     }
-    warn!(
-        "clients are not spread evenly: they return to the same node, or their sessions cannot move"
-    );
+}
+
+/// Decides whether another pass is worth its disconnects. A load balancer that picks one of N nodes at random brings only one in N
+/// moved clients to a new node. So a large cluster needs many passes, and each helps a little.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The number of clients above the mean, when it last fell.
+    surplus: Option<u64>,
+    futile_passes: u32,
+}
+
+impl Progress {
+    /// Progress is at least half of what such a load balancer achieves in a pass. So the number of passes is limited.
+    fn allows_a_pass(&mut self, counts: &[u64]) -> bool {
+        let nodes = counts.len().max(1) as u64;
+        let mean = counts.iter().sum::<u64>() / nodes;
+        let surplus = counts.iter().map(|count| count.saturating_sub(mean)).sum();
+        match self.surplus {
+            Some(before) if surplus * 2 * nodes >= before * (2 * nodes - 1) => {
+                self.futile_passes += 1;
+            }
+            _ => self.surplus = Some(surplus),
+        }
+        self.futile_passes < FUTILE_PASSES_MAX
+    }
 }
 
 async fn answers(cluster: &Cluster) -> Vec<(NodeId, u64)> {
@@ -204,6 +233,37 @@ mod tests {
     fn rebalancing_stops_if_over_five_percent_do_not_reconnect() {
         assert!(are_back(100, 95) && are_back(3, 3) && are_back(5, 9));
         assert!(!are_back(100, 94) && !are_back(6, 5));
+    }
+
+    /// The passes after which a rebalance ends. `to` gives the node of each moved client, from its node and a running number.
+    fn passes(counts: &mut [u64], to: impl Fn(usize, usize) -> usize) -> u32 {
+        let (mut progress, mut passes, mut moved) = (Progress::default(), 0, 0);
+        while !is_even(counts) && progress.allows_a_pass(counts) {
+            let loads: Vec<_> = (0..).map(NodeId).zip(counts.iter().copied()).collect();
+            for (NodeId(node), keep) in plan(&loads).0 {
+                let node = usize::try_from(node).unwrap();
+                for _ in keep..loads[node].1 {
+                    counts[node] -= 1;
+                    counts[to(node, moved)] += 1;
+                    moved += 1;
+                }
+            }
+            passes += 1;
+        }
+        passes
+    }
+
+    #[test]
+    fn the_twelfth_node_gets_its_share_through_a_load_balancer() {
+        let mut counts = [1200; 12];
+        counts[11] = 0;
+        let passes = passes(&mut counts, |_, moved| moved % 12);
+        assert!(is_even(&counts) && passes > 10, "{counts:?} in {passes}");
+    }
+
+    #[test]
+    fn ten_passes_are_made_for_clients_that_return_to_their_node() {
+        assert_eq!(passes(&mut [900, 900, 0], |node, _| node), 10);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{pretty, write};
 
-/// The timeout. It covers ten passes of one minute each.
+/// The timeout. It covers ten passes of the longest kind. Most take seconds.
 const WAIT_MAX: Duration = Duration::from_secs(660);
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(250);
