@@ -6,6 +6,14 @@ replicas: 3
 # "Scaling" in README.md says what else to set before the install.
 growsTo: 12
 
+# An autoscaler adds nodes under load, and never removes one. It needs the metrics server. `replicas` is the smallest size.
+autoscaling:
+  enabled: false
+  # At most three for each session group.
+  maxReplicas: 12
+  # The mean use of resources.requests.cpu above which a node is added.
+  cpuPercent: 70
+
 zones:
   # How a node learns the label topology.kubernetes.io/zone of its machine.
   #   podLabel   Kubernetes 1.35 and later copy it to the pod

@@ -15,7 +15,9 @@ start_control_plane() {
         --tls-cert-file "$workdir/api.crt" --tls-private-key-file "$workdir/api.key" --token-auth-file "$workdir/tokens" \
         --authorization-mode Node,RBAC --kubelet-preferred-address-types InternalIP \
         --service-account-key-file "$workdir/api.key" --service-account-signing-key-file "$workdir/api.key" \
-        --service-account-issuer https://kubernetes.default.svc
+        --service-account-issuer https://kubernetes.default.svc \
+        --proxy-client-cert-file "$workdir/api.crt" --proxy-client-key-file "$workdir/api.key" --requestheader-client-ca-file "$workdir/ca.crt" \
+        --requestheader-username-headers X-Remote-User --requestheader-group-headers X-Remote-Group
     eventually 90 kubectl get --raw /readyz || return 1
     local common=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)
     daemon kube-controller-manager "${common[@]}" --root-ca-file "$workdir/api.crt" --service-account-private-key-file "$workdir/api.key"
@@ -67,6 +69,30 @@ cluster.local {
 }
 TEXT
     daemon coredns -conf "$workdir/Corefile"
+}
+
+# The autoscaler asks the API server for the use of CPU, and that asks this server.
+start_metrics_server() {
+    daemon metrics-server --kubeconfig "$KUBECONFIG" --authentication-kubeconfig "$KUBECONFIG" --authorization-kubeconfig "$KUBECONFIG" \
+        --secure-port 4443 --cert-dir "$workdir/metrics" --metric-resolution 15s --kubelet-insecure-tls --kubelet-preferred-address-types InternalIP
+    kubectl apply -f - <<YAML
+apiVersion: v1
+kind: Service
+metadata: {name: metrics-server, namespace: kube-system}
+spec: {type: ExternalName, externalName: localhost}
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1beta1.metrics.k8s.io}
+spec:
+  group: metrics.k8s.io
+  version: v1beta1
+  service: {name: metrics-server, namespace: kube-system, port: 4443}
+  insecureSkipTLSVerify: true
+  groupPriorityMinimum: 100
+  versionPriority: 100
+YAML
+    eventually 120 kubectl top nodes
 }
 
 # make_volumes ZONE COUNT: like the disks of a cloud, they follow a pod within its zone. A released one is not used again.

@@ -19,7 +19,7 @@ start_machines() {
     # Clients outside the pods reach the Services through the first machine, so no test switches it off.
     ip route add 10.96.0.0/16 via 172.30.0.11
     for zone in "${zones[@]}"; do
-        make_volumes "$zone" 8 >/dev/null || return 1
+        make_volumes "$zone" 12 >/dev/null || return 1
     done
     eventually 120 kubectl wait --for=condition=Ready --timeout=5s "${machines[@]/#/node/m}"
 }

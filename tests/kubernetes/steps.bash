@@ -29,6 +29,11 @@ operate() {
         step "helm test passes" helm test flotte --logs &&
         step "a declared sink delivers, with a header from its Secret" declares_a_sink &&
         step "that one is uninstalled" uninstall_release &&
+        step "a release of three gets an autoscaler" gets_an_autoscaler &&
+        step "load makes it grow to five, and the clients spread" grows_under_load &&
+        step "upgrades and rollbacks keep the five" under_load stays_grown &&
+        step "without the autoscaler it shrinks" under_load shrinks_without_the_autoscaler &&
+        step "the third is uninstalled" uninstall_release &&
         step "an upgrade repairs a failed install on one machine" repairs_an_install
 }
 
@@ -142,6 +147,62 @@ declares_a_sink() {
     return "$status"
 }
 
+# These values make revision 2. A quiet node stays below the target.
+autoscaled=(--set replicas=3 --set autoscaling.enabled=true --set autoscaling.maxReplicas=5 --set resources.requests.cpu=100m)
+
+gets_an_autoscaler() {
+    start_metrics_server && install_release "$chart" true --set replicas=3 && upgrade "${autoscaled[@]}" &&
+        eventually 120 has_quiet_nodes && has_nodes 3
+}
+
+has_quiet_nodes() {
+    kubectl get hpa flotte --output json |
+        jq --exit-status '.status.currentMetrics[0].containerResource.current.averageUtilization | numbers | debug < 70'
+}
+
+# The autoscaler of the chart would need a quarter of an hour.
+grows_under_load() {
+    pace_autoscaler 15 30 && load_options="--rate 100 --subscribers 60" under_load has_grown && pace_autoscaler 180 600
+}
+
+# pace_autoscaler WINDOW PERIOD: in seconds.
+pace_autoscaler() {
+    kubectl patch hpa flotte --patch \
+        "{spec: {behavior: {scaleUp: {stabilizationWindowSeconds: $1, policies: [{type: Pods, value: 1, periodSeconds: $2}]}}}}"
+}
+
+has_grown() {
+    eventually 300 has_nodes 5 && eventually 300 clients_are_spread && kubectl get hpa flotte
+}
+
+clients_are_spread() {
+    local number
+    for number in 0 1 2 3 4; do
+        timeout 20 kubectl exec "flotte-$number" -- /flotte ctl status --json
+    done | jq --slurp --exit-status 'map(.clients) | debug | length == 5 and min >= 0.75 * max and min > 0'
+}
+
+# Revision 2 has three replicas, and so cannot come back. The way out is that of the chart's README.
+stays_grown() {
+    local members
+    members="$(ctl status --json | jq --compact-output '[.nodes[].id]')"
+    ! helm rollback flotte 2 && kubectl logs job/flotte-scale | grep 'does not shrink to 3' &&
+        kubectl delete secret -l owner=helm,name=flotte,status=pending-rollback &&
+        upgrade "${autoscaled[@]}" && upgrade "${autoscaled[@]}" --set podLabels.trial=two &&
+        helm rollback flotte --wait --timeout 8m && rolled_out &&
+        eventually 60 has_nodes 5 && status_is "[.nodes[].id] == $members"
+}
+
+shrinks_without_the_autoscaler() {
+    ! upgrade --set replicas=3 && has_nodes 5 && upgrade --set replicas=5 &&
+        upgrade --set replicas=3 --force-conflicts && eventually 60 has_nodes 3
+}
+
+has_nodes() {
+    [[ "$(kubectl get statefulset flotte --output 'jsonpath={.spec.replicas} {.status.readyReplicas}')" == "$1 $1" ]] &&
+        status_is "[.nodes[].state] == [range($1) | \"up\"] and .moving_groups == []"
+}
+
 # The selector leaves the scheduler one machine. No pod of the install starts, because a Secret is missing.
 repairs_an_install() {
     local trial=(--set replicas=3 --set 'nodeSelector.kubernetes\.io/hostname=m1')
@@ -164,11 +225,12 @@ rolled_out() {
     kubectl rollout status statefulset/flotte --timeout 8m
 }
 
-# under_load FUNCTION: no acknowledged message may be lost, doubled at QoS 2, or out of order.
+# [load_options=TEXT] under_load FUNCTION: no acknowledged message may be lost, doubled at QoS 2, or out of order.
 under_load() {
-    local load status=0
+    local load options status=0
+    read -ra options <<<"${load_options:---rate 10}"
     rm -f "$workdir/verify.log"
-    (exec_verify --rate 10 flotte.flotte.svc) >"$workdir/verify.log" 2>&1 &
+    (exec_verify "${options[@]}" flotte.flotte.svc) >"$workdir/verify.log" 2>&1 &
     load=$!
     eventually 60 grep -q 'kill any node now' "$workdir/verify.log" && "$1" || status=1
     kill -TERM "$load"

@@ -50,7 +50,7 @@
 {{- end }}
 
 {{- $cluster := dict }}
-{{- range $key, $default := dict "drain_timeout_s" "10" "voters" "3" "replication_factor" "3" }}
+{{- range $key, $default := dict "drain_timeout_s" "10" "voters" "3" "replication_factor" "3" "session_groups" (toString $plan.groups) }}
   {{- $text := dig "cluster" $key $default $plan.extra.tables }}
   {{- $_ := set $cluster $key (regexFind "[0-9_]+" $text | replace "_" "" | atoi) }}
 {{- end }}
@@ -61,6 +61,20 @@
 {{- $tolerated := max 1 (div (sub (min $values.replicas $cluster.voters $cluster.replication_factor) 1) 2) }}
 {{- if gt (int $values.podDisruptionBudget.maxUnavailable) $tolerated }}
   {{- fail (printf "podDisruptionBudget.maxUnavailable must be at most %d, or evictions take a quorum away: replicas is %d, cluster.voters is %d, and cluster.replication_factor is %d" $tolerated (int $values.replicas) $cluster.voters $cluster.replication_factor) }}
+{{- end }}
+{{- with $plan.autoscaler }}
+  {{- $most := mul $cluster.session_groups $cluster.replication_factor }}
+  {{- if lt (int .maxReplicas) (int $values.replicas) }}
+    {{- fail (printf "autoscaling.maxReplicas must be at least %d, the value of replicas" (int $values.replicas)) }}
+  {{- else if gt (int .maxReplicas) $most }}
+    {{- fail (printf "autoscaling.maxReplicas must be at most %d, or nodes get no replica: the cluster has %d session groups. Before the install, you can raise growsTo" $most $cluster.session_groups) }}
+  {{- else if not $values.scaleIn.enabled }}
+    {{- fail "autoscaling.enabled needs scaleIn.enabled: that hook keeps a rollback from removing the added pods" }}
+  {{- else if not (or ($values.resources.requests).cpu ($values.resources.limits).cpu) }}
+    {{- fail "autoscaling.enabled needs resources.requests.cpu, because autoscaling.cpuPercent is a share of it" }}
+  {{- else if regexMatch `^v?0\.[1-5](\.|$)` $values.image.tag }}
+    {{- fail "autoscaling.enabled needs an image.tag of 0.6.0 or later" }}
+  {{- end }}
 {{- end }}
 {{- range $key := keys $values.podLabels | sortAlpha }}
   {{- if hasKey (include "flotte.stableLabels" (first $) | fromYaml) $key }}

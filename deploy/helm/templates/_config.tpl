@@ -13,14 +13,20 @@
   {{- $join = append $join (printf "%s-%d.%s:7883" $name . $headless) }}
 {{- end }}
 {{- $cluster := dict "bind" (printf "%s:7883" $values.bindAddress) "join" $join "bootstrap_expect" $replicas "drain_timeout_s" 10 }}
-{{- if eq $replicas 1 }}
-  {{- /* A new pod may still read this file. It must not take itself for the one node. */}}
-  {{- $_ := set $cluster "founders" (list (printf "%s-0" $name)) }}
+{{- if or (eq $replicas 1) $plan.autoscaler }}
+  {{- /* A new pod may read this file although it is not in it. It must not take itself for a founder. */}}
+  {{- $founders := list }}
+  {{- range until $replicas }}
+    {{- $founders = append $founders (printf "%s-%d" $name .) }}
+  {{- end }}
+  {{- $_ := set $cluster "founders" $founders }}
 {{- end }}
-{{- /* Only the founding node reads this key. 8 is its default. */}}
-{{- $groups := max $replicas ($values.growsTo | default 12 | int) }}
-{{- if and $replicas (gt $groups 8) }}
-  {{- $_ := set $cluster "session_groups" $groups }}
+{{- /* Only the founding node reads this key. */}}
+{{- if and $replicas (gt (int $plan.groups) 8) }}
+  {{- $_ := set $cluster "session_groups" (int $plan.groups) }}
+{{- end }}
+{{- if $plan.autoscaler }}
+  {{- $_ := set $cluster "rebalance_after_join" true }}
 {{- end }}
 {{- if $values.scaleIn.enabled }}
   {{- $_ := set $cluster "rejoin" true }}

@@ -5,6 +5,9 @@ What follows from the values, as JSON. Every template reads it, so each one also
              clients inside Kubernetes send no PROXY header
   gateways   the enabled listeners with mqtt-sn. `own` has the keys that follow from their values, as TOML text
   snService  that value with its defaults, which `helm upgrade --reuse-values` leaves out for a release that never had them
+  autoscaler the value autoscaling with its defaults; empty if it is off
+  size       the number of pods: `replicas`, or more if the autoscaler has added some
+  groups     the number of session groups that the chart founds a cluster with
   zoneSource podLabel, endpoints or none
   hasZones   the chart or the user names zones
   antiAffinity  that value, with its default
@@ -112,11 +115,28 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- $snService := dict "type" "ClusterIP" "externalTrafficPolicy" "Local" "affinitySeconds" 86400 }}
 {{- $snService = mergeOverwrite $snService ($values.snService | default dict) }}
 
+{{- $autoscaler := dict }}
+{{- if ($values.autoscaling).enabled }}
+  {{- $autoscaler = merge dict $values.autoscaling (dict "maxReplicas" 12 "cpuPercent" 70) }}
+{{- end }}
+{{- $size := int $values.replicas }}
+{{- /* 8 is the default of a node. */}}
+{{- $groups := max 8 $size ($values.growsTo | default 12 | int) }}
+
 {{- /* The pods as they run before an upgrade. To grow the volumes, one deletes the set and keeps its pods. */}}
 {{- $running := dict }}
 {{- if .Release.IsUpgrade }}
   {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- $running = (or ($set.spec).template (lookup "v1" "Pod" .Release.Namespace (print $name "-0"))).spec | default dict }}
+  {{- if and $autoscaler $set }}
+    {{- $size = max $size ($set.spec.replicas | default 0) }}
+  {{- else if $autoscaler }}
+    {{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+      {{- if regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name }}
+        {{- $size = max $size (trimPrefix (print $name "-") .metadata.name | atoi | add1) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 {{- range $running.containers }}
   {{- if and (eq .name "flotte") (eq $values.image.repository "flotte") (not (regexMatch "^flotte[:@]" .image)) }}
@@ -159,8 +179,9 @@ What follows from the values, as JSON. Every template reads it, so each one also
 {{- end }}
 
 {{- $plan := dict "extra" $extra "listeners" $listeners "gateways" $gateways "snService" $snService "secrets" $secrets "hooks" $hooks }}
+{{- $_ := merge $plan (dict "autoscaler" $autoscaler "size" $size "groups" $groups) }}
 {{- /* A zone that the user names must not be overridden. */}}
-{{- $_ := set $plan "zoneSource" (ternary "none" $zoneSource $namesZone) }}
+{{- $_ = set $plan "zoneSource" (ternary "none" $zoneSource $namesZone) }}
 {{- $_ = set $plan "antiAffinity" $antiAffinity }}
 {{- $_ = set $plan "placementWarning" $placementWarning }}
 {{- $_ = set $plan "hasZones" (or $namesZone (ne $zoneSource "none")) }}

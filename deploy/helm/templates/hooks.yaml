@@ -24,14 +24,17 @@ annotations:
 
 {{- if .Values.scaleIn.enabled }}
 {{- $staying := list }}
-{{- range until (int .Values.replicas) }}
+{{- range until (int $plan.size) }}
 {{- $staying = append $staying (printf "%s-%d" $name .) }}
 {{- end }}
 {{- $rules := list
   (dict "apiGroups" (list "apps") "resources" (list "statefulsets" "statefulsets/scale") "resourceNames" (list $name) "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "pods/exec") "resourceNames" $staying "verbs" (list "get" "create")) }}
 {{- $seconds := int .Values.scaleIn.timeoutSeconds }}
-{{- $args := list $name "--replicas" (toString (int .Values.replicas)) "--timeout" (toString $seconds) }}
+{{- $args := list $name "--replicas" (toString (int $plan.size)) "--timeout" (toString $seconds) }}
+{{- if $plan.autoscaler }}
+{{- $args = append $args "--autoscaled" }}
+{{- end }}
 {{- $hook := dict "name" "scale" "events" "pre-upgrade,pre-rollback" "retries" 0 "seconds" (add $seconds 120) "args" $args "rules" $rules }}
 {{- $hooks = append $hooks $hook }}
 {{- end }}

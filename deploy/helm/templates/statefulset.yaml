@@ -6,14 +6,21 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "flotte.metadata" (list . "") | nindent 2 }}
-  {{- /* Argo CD shows no notes, but it shows this in its diff. */}}
-  {{- with $plan.placementWarning }}
+  {{- if or $plan.placementWarning $plan.autoscaler }}
   annotations:
+    {{- /* Argo CD shows no notes, but it shows this in its diff. */}}
+    {{- with $plan.placementWarning }}
     flotte/warning: {{ quote . }}
+    {{- end }}
+    {{- /* For the hook of a rollback to a revision without the autoscaler. */}}
+    {{- if $plan.autoscaler }}
+    flotte/autoscaled: "true"
+    {{- end }}
   {{- end }}
 spec:
   serviceName: {{ include "flotte.headless" . }}
-  replicas: {{ int .Values.replicas }}
+  {{- /* It is set with an autoscaler, too: an upgrade that drops this field shrinks the set to one pod. */}}
+  replicas: {{ int $plan.size }}
   # The first node needs a quorum to become ready. With an ordered start, the second node would never start.
   podManagementPolicy: Parallel
   updateStrategy:

@@ -53,8 +53,8 @@ spec:
         - verify
         - --duration=3
         - --rate=10
-        - --publishers={{ int $.Values.replicas }}
-        - --subscribers={{ int $.Values.replicas }}
+        - --publishers={{ int $plan.size }}
+        - --subscribers={{ int $plan.size }}
         - {{ printf "--topic=%s" $test.topic | quote }}
         {{- with $user }}
         - {{ printf "--username=%s" . | quote }}
@@ -70,7 +70,7 @@ spec:
         - --cert=/etc/flotte/client/tls.crt
         - --key=/etc/flotte/client/tls.key
         {{- end }}
-        {{- range until (int $.Values.replicas) }}
+        {{- range until (int $plan.size) }}
         - {{ $name }}-{{ . }}.{{ include "flotte.headless" $ }}:{{ int $listener.port }}
         {{- end }}
       {{- with $secret }}

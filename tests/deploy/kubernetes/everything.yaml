@@ -1,5 +1,6 @@
 # Values that turn on every feature of the chart, with certificates from cert-manager.
 replicas: 5
+autoscaling: {enabled: true}
 image:
   repository: registry.example:5000/iot/flotte
   digest: sha256:0000000000000000000000000000000000000000000000000000000000000000

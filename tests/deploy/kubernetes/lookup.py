@@ -26,9 +26,12 @@ def discovery(objects):
 
 @contextlib.contextmanager
 def running(objects, *, has_set):
-    """Yields the flags with which `helm template` finds the first pod of these objects in a cluster, and maybe their StatefulSet."""
+    """Yields the flags with which `helm template` finds the pods of these objects in a cluster, and maybe their StatefulSet."""
     answers, stateful_set = discovery(objects), objects["StatefulSet", "flotte"]
     answers[f"/api/v1/namespaces/{NAMESPACE}/pods/flotte-0"] = {"apiVersion": "v1", "kind": "Pod"} | stateful_set["spec"]["template"]
+    names = [f"flotte-{ordinal}" for ordinal in range(stateful_set["spec"]["replicas"])] + ["flotte-b-9", "other-flotte-9"]
+    pods = [{"metadata": {"name": name}} for name in names]
+    answers[f"/api/v1/namespaces/{NAMESPACE}/pods"] = {"apiVersion": "v1", "kind": "PodList", "items": pods}
     if has_set:
         answers[f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/flotte"] = stateful_set
 

@@ -104,6 +104,12 @@
 - [sinks.declared.a needs exactly one, {sinks: {declared: {a: {topics: [a]}}}}]
 - [sinks.declared.a needs exactly one, {sinks: {declared: {a: {topics: [a], http: {url: a}, postgres: {url: a}}}}}]
 - [sinks.existingSecret, {sinks: {existingSecret: a}, extraConfig: "sinks.secrets_dir = '/a'"}]
+- [autoscaling.maxReplicas must be at least 5, {replicas: 5, autoscaling: {enabled: true, maxReplicas: 4}}]
+- [autoscaling.maxReplicas must be at most 36, {autoscaling: {enabled: true, maxReplicas: 37}}]
+- [autoscaling.maxReplicas must be at most 6, {autoscaling: {enabled: true}, extraConfig: cluster.session_groups = 2}]
+- [scaleIn.enabled, {autoscaling: {enabled: true}, scaleIn: {enabled: false}}]
+- [resources.requests.cpu, {autoscaling: {enabled: true}, resources: {requests: {cpu: null}}}]
+- [image.tag, {autoscaling: {enabled: true}, image: {tag: 0.5.0}}]
 
 # By templates/_toml.tpl
 - ["extraConfig: expected", {extraConfig: "[log]\nlevel: debug"}]

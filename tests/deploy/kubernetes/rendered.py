@@ -48,6 +48,7 @@ VARIANTS = {
     "bridge": example("[[bridge]]"),
     "fleet": example("device_topics"),
     "sinks": example("declared:"),
+    "autoscaled": example("autoscaling:"),
 }
 RENDERED = {name: render(values) for name, values in VARIANTS.items()}
 
@@ -383,6 +384,31 @@ class Chart(unittest.TestCase):
             ({"growsTo": 48, "extraConfig": "cluster.session_groups = 4"}, 4),
         ):
             self.assertEqual(config(render(values))["cluster"].get("session_groups"), groups, values)
+
+    def test_the_autoscaler_only_adds_pods_and_these_never_found_a_cluster(self) -> None:
+        self.assertEqual(of_kind(RENDERED["default"], "HorizontalPodAutoscaler"), [])
+        self.assertNotIn("rebalance_after_join", config(RENDERED["default"])["cluster"])
+        # As `--reuse-values` gives them for a release of an older chart.
+        objects = render({"autoscaling": {"enabled": True, "maxReplicas": None, "cpuPercent": None}})
+        scaler, cluster = objects["HorizontalPodAutoscaler", "flotte"]["spec"], config(objects)["cluster"]
+        self.assertEqual((scaler["minReplicas"], workload(objects)["replicas"], scaler["maxReplicas"]), (3, 3, 12))
+        self.assertEqual(scaler["behavior"]["scaleDown"], {"selectPolicy": "Disabled"})
+        self.assertEqual(scaler["behavior"]["scaleUp"]["policies"], [{"type": "Pods", "value": 1, "periodSeconds": 600}])
+        self.assertEqual((cluster["founders"], cluster["rebalance_after_join"]), (["flotte-0", "flotte-1", "flotte-2"], True))
+
+    def test_an_upgrade_keeps_the_size_that_the_autoscaler_has_set_and_restarts_no_pod(self) -> None:
+        values = {"autoscaling": {"enabled": True, "maxReplicas": 4}}
+        grown = render(values)
+        workload(grown)["replicas"] = 5
+        for helm in HELMS:
+            for has_set in (True, False):
+                with running(grown, has_set=has_set) as flags:
+                    objects = parse(template(values, "--is-upgrade", *flags, helm=helm))
+                self.assertEqual(workload(objects), workload(grown), (helm, has_set))
+                self.assertEqual(objects["HorizontalPodAutoscaler", "flotte"]["spec"]["maxReplicas"], 5)
+                (hook,) = objects["Job", "flotte-scale"]["spec"]["template"]["spec"]["containers"]
+                self.assertRegex(" ".join(hook["args"]), "--replicas 5 .*--autoscaled")
+        self.assertEqual(workload(render(values | {"replicas": 4}))["template"], workload(grown)["template"])
 
     def test_scaling_never_deletes_a_volume(self):
         policy = workload(RENDERED["everything"])["persistentVolumeClaimRetentionPolicy"]

@@ -118,6 +118,17 @@ class Short(Case):
         with self.assertRaisesRegex(Failed, "Set antiAffinity to required"):
             sync("0.3.0", "required", "")
 
+    def test_a_sync_or_rollback_to_a_smaller_size_is_refused_if_either_side_has_an_autoscaler(self) -> None:
+        def sync(before: dict, after: dict) -> None:
+            self.release.objects[SET] = render(before | {"replicas": 5})[SET]
+            self.release.run_hooks(render(after), "pre-rollback")
+
+        scaled = {"autoscaling": {"enabled": True}}
+        sync(scaled, {"replicas": 5})
+        for before, after in ((scaled, scaled), (scaled, {}), ({}, scaled)):
+            with self.assertRaisesRegex(Failed, "has 5 pods, and does not shrink to 3"):
+                sync(before, after)
+
     def test_a_node_starts_without_a_zone_if_its_machine_has_none_or_the_search_fails(self):
         release = self.release
 
