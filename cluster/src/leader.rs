@@ -10,6 +10,7 @@ use flotte_cluster_raft::{Group, SubmitError};
 use flotte_cluster_state::leader::{Draft, responses};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_state::state_time::{LeaderClock, StateTime};
+use flotte_cluster_steps::proposer::SMALL_WINDOW;
 use flotte_proto::{Batch, Comparison, ProposeResponse, SpillRule};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -26,6 +27,8 @@ const ENTRIES_MAX: usize = 16;
 /// From this many members on, a small entry waits for the previous one. The same commands then come in many more batches, and
 /// each entry costs a frame and a sync on every replica.
 const PACED_FROM: usize = 6;
+/// It waits only behind this many batches. A proposer has no more small ones in flight, so it never waits for itself.
+const PACED_BEHIND: usize = SMALL_WINDOW;
 /// The longest time that it waits.
 const PACE_MAX: Duration = Duration::from_millis(50);
 
@@ -68,6 +71,7 @@ impl Leader {
             clock: LeaderClock::default(),
             waiting,
             entries: FuturesUnordered::new(),
+            batches: 0,
         };
         spawn_until(&shutdown, service.run());
         Leader { queue }
@@ -101,7 +105,10 @@ struct Service {
     queue_bounds: QueueBounds,
     clock: LeaderClock,
     waiting: mpsc::Receiver<Wanted>,
-    entries: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// The entries in flight. Each resolves to the number of its batches.
+    entries: FuturesUnordered<BoxFuture<'static, usize>>,
+    /// The batches of those entries.
+    batches: usize,
     counters: Arc<Counters>,
 }
 
@@ -137,23 +144,23 @@ impl Service {
                     let Some(first) = next else { return };
                     let (mut draft, mut answers) = (Draft::default(), Vec::new());
                     self.gather(first, &mut draft, &mut answers);
-                    if !self.entries.is_empty() && self.meta.read().members().len() >= PACED_FROM {
+                    if self.batches >= PACED_BEHIND && self.meta.read().members().len() >= PACED_FROM {
                         let _ = tokio::time::timeout(PACE_MAX, self.fill(&mut draft, &mut answers)).await;
                     }
                     self.submit(draft, answers).await;
                 }
-                Some(()) = self.entries.next() => {}
+                Some(batches) = self.entries.next() => self.batches -= batches,
             }
         }
     }
 
-    /// Adds batches until the entries in flight are committed, or the draft is worth an entry of its own. Cancel safe.
+    /// Adds batches until few are in flight, or the draft is worth an entry of its own. Cancel safe.
     async fn fill(&mut self, draft: &mut Draft, answers: &mut Vec<Answer>) {
-        while draft.is_small() && !self.entries.is_empty() {
+        while draft.is_small() && self.batches >= PACED_BEHIND {
             tokio::select! {
                 biased;
                 Some(next) = self.waiting.recv() => self.gather(next, draft, answers),
-                Some(()) = self.entries.next() => {}
+                Some(batches) = self.entries.next() => self.batches -= batches,
             }
         }
     }
@@ -194,10 +201,13 @@ impl Service {
             Ok(pending) => {
                 let counters = Arc::clone(&self.counters);
                 counters.batch_commands.record(commands as f64);
+                let batches = answers.len();
+                self.batches += batches;
                 self.entries.push(Box::pin(async move {
                     let reply = pending.await;
                     counters.commit_seconds.record(began.elapsed());
                     settle(reply, answers, &counters);
+                    batches
                 }));
             }
             Err(SubmitError::NotLeader(leader)) => {

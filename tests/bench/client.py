@@ -58,10 +58,10 @@ class Client:
         self.socket.sendall(packet(PUBLISH_QOS1 | retain, text(topic) + b"\0\1" + payload))
         self.receive()
 
-    def publish_all(self, messages: list[tuple[str, bytes]]) -> None:
+    def publish_all(self, messages: list[tuple[str, bytes]], *, retain: bool = False) -> None:
         """Publishes at QoS 1, and waits for the PUBACKs only at the end."""
         for number, (topic, payload) in enumerate(messages, 1):
-            self.socket.sendall(packet(PUBLISH_QOS1, text(topic) + number.to_bytes(2, "big") + payload))
+            self.socket.sendall(packet(PUBLISH_QOS1 | retain, text(topic) + number.to_bytes(2, "big") + payload))
         for _ in messages:
             self.receive()
 

@@ -19,7 +19,7 @@
 #include <unistd.h>
 
 /* With a delay of 1 ms, QUEUED_MAX allows 8 GB/s in each direction of a connection. */
-enum { ROUTES_MAX = 16, ENDS_MAX = 512, CHUNK_MAX = 1 << 18, QUEUED_MAX = 1 << 23, NS_PER_S = 1000000000 };
+enum { ROUTES_MAX = 16, ENDS_MAX = 2048, CHUNK_MAX = 1 << 18, QUEUED_MAX = 1 << 23, NS_PER_S = 1000000000 };
 
 /* The bytes of one read. An empty chunk is the end of the stream, and closes both directions. */
 struct chunk {

@@ -60,7 +60,7 @@ class Relay(NamedTuple):
 
 def measure(bench: Bench, row: Row) -> list[Figure]:
     try:
-        with three_in_zones(bench.broker) as (members, relay):
+        with in_zones(bench.broker, 3, {}) as (members, relay):
             delayed = under_load(bench, row, members, relay)
     except OSError as error:
         raise CannotMeasure(f"nodes with delays: {error}") from error
@@ -117,17 +117,17 @@ def idle_s() -> float:
 
 
 @contextlib.contextmanager
-def three_in_zones(program: str) -> Iterator[tuple[list[Broker], Relay]]:
+def in_zones(program: str, nodes: int, settings: dict[str, str]) -> Iterator[tuple[list[Broker], Relay]]:
     with tempfile.TemporaryDirectory(prefix="flotte-bench-") as name:
         directory = Path(name)
         # The new name turns off the library's clock, which would cost a system call for each reading.
         library = build(HERE.parent / "kit/faults/preload.c", directory, "-shared", "-fPIC", "-Dclock_gettime=unused_clock_gettime")
         (directory / "upset").write_bytes(struct.pack("4q", 0, SYNC_US, 0, 0))
-        settings = {"LD_PRELOAD": library, "UPSET_FILE": directory / "upset"}
-        probe, *addresses = free_addresses(13)
-        binds, advertised = addresses[:9], addresses[9:]
-        with (start_relay(directory, dict(zip(advertised, binds[6:], strict=True)), probe) as relay,
-              cluster(program, 3, settings, addresses=binds, advertised=advertised) as members):
+        slow_disk = {"LD_PRELOAD": library, "UPSET_FILE": directory / "upset"}
+        probe, *addresses = free_addresses(1 + 4 * nodes)
+        binds, advertised = addresses[:3 * nodes], addresses[3 * nodes:]
+        with (start_relay(directory, dict(zip(advertised, binds[2 * nodes:], strict=True)), probe) as relay,
+              cluster(program, nodes, settings | slow_disk, addresses=binds, advertised=advertised) as members):
             seconds, count = syncs(members)
             if not count or seconds / count < SYNC_US / 1e6:
                 raise CannotMeasure(f"LD_PRELOAD does not delay the syncs of {program}; it must be linked dynamically")

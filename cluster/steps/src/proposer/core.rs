@@ -17,7 +17,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Batches of messages are smaller, so that groups take turns in the node's budget.
 const MESSAGE_BATCH_BYTES_MAX: usize = 128 << 10;
 /// The window for messages and for small batches. Each entry costs work on every replica, and what waits shares the next entry.
-const SMALL_WINDOW: usize = 2;
+pub const SMALL_WINDOW: usize = 2;
 /// A batch with this many commands, or this many bytes, is worth an entry of its own.
 const LARGE: Pending = Pending {
     commands: 256,

@@ -6,7 +6,7 @@ mod queue;
 mod scale;
 mod target;
 
-pub use self::core::{Core, Outcome, Pending, Refusal, Waiting};
+pub use self::core::{Core, Outcome, Pending, Refusal, SMALL_WINDOW, Waiting};
 pub use self::gathering::{Gathering, Patience, Verdict};
 pub use self::queue::{Queue, Reply, Ticket};
 pub use self::scale::{Load, Scale};
