@@ -107,7 +107,9 @@ class Contract:
         api("POST /publish", body={"topic": "plant/pump", "payload": "on", "qos": 1, "retain": True})
         api("POST /bans", 201, body={"kind": "user", "value": "gone", "duration_s": 600})
         api("POST /device-topics", 201, body={"pattern": "fleet/{client}/state"})
+        api("POST /device-topics", 202, body={"pattern": "plant/{client}"})
         api("GET /device-topics")
+        api("GET /device-topics/suggestions")
         for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance cluster/shape openapi.json".split():

@@ -1,6 +1,7 @@
 """Starts and stops the brokers that are measured: one node, three nodes, or a peer."""
 
 import contextlib
+import json
 import os
 import random
 import re
@@ -10,6 +11,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 from client import Client
@@ -97,6 +99,12 @@ class Broker:
         with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{self.admin}{path}", timeout=2) as answer:
             return answer.read().decode()
         return None
+
+    def ctl(self, *arguments: str) -> None:
+        done = subprocess.run([self.program, "ctl", "--url", f"http://{self.admin}", *arguments],
+                              stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise CannotMeasure(done.stderr)
 
     def cpu_s(self):
         return cpu_s(self.pid)
@@ -192,6 +200,23 @@ def cluster(program, nodes, settings=None, *, wrapper=(), addresses=None, advert
             member.wait_until(member.is_ready)
         yield members
         # One node after the other would wait for a quorum at the end.
+        for member in members:
+            member.kill()
+
+
+@contextlib.contextmanager
+def joined(founders: list[Broker], count: int, settings: dict[str, str]) -> Iterator[list[Broker]]:
+    """The founders, and this many nodes that have joined them."""
+    joins = [one["address"] for one in json.loads(founders[0].ask("/api/v1/status"))["nodes"]]
+    with contextlib.ExitStack() as stack:
+        members, addresses = list(founders), free_addresses(3 * count)
+        for place in range(count):
+            member = Broker(founders[0].program, stack.enter_context(tempfile.TemporaryDirectory(prefix="flotte-bench-")))
+            stack.callback(member.stop)
+            member.start_member(f"n{len(members) + 1}", joins, addresses[place::count], settings)
+            member.wait_until(member.is_ready)
+            members.append(member)
+        yield members
         for member in members:
             member.kill()
 

@@ -4,6 +4,7 @@ import asyncio
 import resource
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 
@@ -143,6 +144,20 @@ async def read_retained(address: str, topics: str, count: int) -> dict[str, byte
     await reader.until(lambda: len(found) >= count)
     await reader.leave()
     return found
+
+
+async def watch_pair(address: str, waits: list[float]) -> None:
+    """Records how long each message takes between two clients that need none of the fleet's state."""
+    got = []
+    reader = await connect(address, "pair-reader", on_message=lambda *_: got.append(None))
+    writer = await connect(address, "pair-writer")
+    await reader.subscribe(["pair"])
+    while True:
+        began = time.monotonic()
+        await writer.publish([("pair", b"")])
+        await reader.until(lambda: len(got) > len(waits))
+        waits.append(time.monotonic() - began)
+        await asyncio.sleep(0.01)
 
 
 async def for_each(numbers: Iterable[int], work: Callable[[int], Awaitable[None]], at_once: int = 512) -> None:

@@ -119,6 +119,7 @@ fn messages(routes: Routes) -> Routes {
         .get("/retained/levels", retained_levels::levels)
         .get("/device-topics", device_topics::list)
         .post("/device-topics", device_topics::add)
+        .get("/device-topics/suggestions", device_topics::suggest)
         .get("/sparkplug", sparkplug::list)
 }
 

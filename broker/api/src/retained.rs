@@ -128,9 +128,31 @@ pub struct TopicQuery {
     pub topic: String,
 }
 
-/// An item of `/device-topics`, and the request that adds one.
+/// An item of `/device-topics`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceTopic {
+    /// A topic filter in which one level is `{client}`, such as `fleet/{client}/cmd/#`.
+    pub pattern: String,
+    #[serde(default)]
+    pub state: PatternState,
+    /// How many retained messages have yet to move to the groups of their devices.
+    #[serde(default)]
+    pub left: u64,
+}
+
+/// How far a pattern of device topics is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PatternState {
+    /// The cluster finishes the addition by itself.
+    Adding,
+    #[default]
+    Active,
+}
+
+/// The request that adds a pattern, and an item of `/device-topics/suggestions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NewDeviceTopic {
     /// A topic filter in which one level is `{client}`, such as `fleet/{client}/cmd/#`.
     pub pattern: String,
 }

@@ -72,7 +72,7 @@ pub async fn publish(
         let yields = cluster.will_yields(&message.topic, client, ended_index)
             || ended_index > 0
                 && cluster
-                    .device_will_yields(&message.topic, client, ended_ms)
+                    .device_will_yields(&message.topic, client, ended_index, ended_ms)
                     .await
                     .ok()?;
         if !yields {

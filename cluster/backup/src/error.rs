@@ -30,6 +30,12 @@ pub enum Error {
          repeat `flotte ctl restore FILE`, or undo it with `flotte ctl restore --abort`"
     )]
     Unfinished,
+    /// A copy could miss a message that moves between two groups.
+    #[error(
+        "retained messages are moving to the groups of a new pattern: \
+         try again when `flotte ctl device-topics` shows all patterns as active"
+    )]
+    Moving,
     /// The cluster holds data.
     #[error(
         "the cluster is not empty: it has {retained} retained messages and {sessions} durable sessions or shared queues. \

@@ -130,6 +130,9 @@ impl FeatureLevel {
     /// compression, and more parameters in the URL of PostgreSQL.
     pub const SINK_OPTIONS: FeatureLevel = FeatureLevel(11);
 
+    /// A pattern of device topics can be added over retained messages.
+    pub const PATTERN_MOVES: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -77,7 +77,7 @@ impl Fences {
         if origin.early || self.is_empty() && !origin.will {
             return true;
         }
-        let key = [publisher, WILL, &XxHash3_64::oneshot(topic).to_be_bytes()].concat();
+        let key = will_key(publisher, topic);
         let epoch = origin.epoch.saturating_add(origin.will.into());
         self.admit(&key, epoch, origin.will, now_ms) || origin.will
     }
@@ -90,8 +90,7 @@ impl Fences {
         }
         self.now_ms = now_ms;
         self.free_some();
-        let known = self.publishers.get(publisher);
-        if known.is_some_and(|fence| epoch < fence.epoch && now_ms < fence.until_ms) {
+        if self.is_fenced(publisher, epoch, now_ms) {
             return false;
         }
         if overtakes {
@@ -99,6 +98,29 @@ impl Fences {
             self.set(publisher, Fence { epoch, until_ms });
         }
         true
+    }
+
+    /// Tells whether [`Fences::admit_message`] would refuse a retained message. It sets no fence.
+    pub fn would_refuse(
+        &self,
+        publisher: &[u8],
+        origin: Origin,
+        topic: &[u8],
+        now_ms: u64,
+    ) -> bool {
+        let is_fenced = |key: &[u8]| self.is_fenced(key, origin.epoch, now_ms);
+        if origin.will || self.is_empty() {
+            false
+        } else if origin.early {
+            is_fenced(&[publisher, EARLY].concat())
+        } else {
+            is_fenced(publisher) || is_fenced(&will_key(publisher, topic))
+        }
+    }
+
+    fn is_fenced(&self, key: &[u8], epoch: u64, now_ms: u64) -> bool {
+        let known = self.publishers.get(key);
+        known.is_some_and(|fence| epoch < fence.epoch && now_ms < fence.until_ms)
     }
 
     /// The number of fences, including ended ones.
@@ -153,6 +175,10 @@ impl Fences {
     }
 }
 
+fn will_key(publisher: &[u8], topic: &[u8]) -> Vec<u8> {
+    [publisher, WILL, &XxHash3_64::oneshot(topic).to_be_bytes()].concat()
+}
+
 impl FrozenFences {
     pub fn records(&self) -> impl Iterator<Item = FenceRecord> {
         let all = self.publishers.iter();
@@ -180,6 +206,31 @@ mod tests {
         assert!(!fences.admit(b"p", 3, false, FENCED_MS + 5), "extended");
         assert!(fences.admit(b"p", 3, false, 3 * FENCED_MS));
         assert!(fences.publishers.is_empty() && fences.ends.is_empty());
+    }
+
+    #[test]
+    fn a_look_at_the_fences_agrees_with_an_admission() {
+        let origin = |epoch, bits: u8| Origin {
+            epoch,
+            overtakes: bits & 1 > 0,
+            will: bits & 2 > 0,
+            early: bits & 4 > 0,
+            overtakes_early: bits & 8 > 0,
+        };
+        let mut refused = 0;
+        for (first, then) in (0..=u8::MAX).map(|both| (both >> 4, both & 15)) {
+            for (epoch, topic) in [(3, b"a"), (4, b"a"), (4, b"b"), (5, b"a")] {
+                let (mut fences, then) = (Fences::default(), origin(epoch, then));
+                fences.admit_message(b"p", origin(4, first), Some(b"a"), 0);
+                let is_refused = fences.would_refuse(b"p", then, topic, 1);
+                assert_eq!(
+                    is_refused,
+                    !fences.admit_message(b"p", then, Some(topic), 1)
+                );
+                refused += u32::from(is_refused);
+            }
+        }
+        assert!(refused > 0);
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl BatchStream {
             | Command::StorePublish(_)
             | Command::Part(_)
             | Command::DeviceRetain(_)
+            | Command::Adopt(_)
             | Command::Restore(_) => BatchStream::Messages,
             _ => BatchStream::Usual,
         }

@@ -1,22 +1,19 @@
-//! Device topics: their patterns, and reads of retained messages that span the meta group and the session groups.
+//! Device topics: reads of retained messages that span the meta group and the session groups.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_state::group::{device_version, device_will_yields, index_of_version};
+use flotte_cluster_state::group::{device_version, device_will_yields, is_device_version};
 use flotte_cluster_state::ledger::BatchStream;
-use flotte_cluster_state::meta::{DeviceGroups, Retained};
-use flotte_cluster_steps::devices::{Page, branches, suggest};
+use flotte_cluster_state::meta::{DeviceGroups, MetaState, Retained};
+use flotte_cluster_steps::devices::leftovers::Leftovers;
+use flotte_cluster_steps::devices::{Found, Page, branches};
 use flotte_cluster_steps::refused::Refused;
-use flotte_mqtt::topic::{DevicePattern, TopicFilter, TopicName};
-use flotte_proto::change_device_topics::Step;
-use flotte_proto::meta_command::Command;
+use flotte_mqtt::topic::{TopicFilter, TopicName};
 use flotte_proto::retained_asked::Kind;
-use flotte_proto::{BranchesAsked, ChangeDeviceTopics, RefusedReply, RetainedAnswer};
+use flotte_proto::{BranchesAsked, RetainedAnswer};
 use futures::future::{BoxFuture, join_all};
-use prost::Message;
 use tokio::time::timeout;
 
 use super::Cluster;
@@ -24,8 +21,6 @@ use crate::runtime::devices::{reading, rounds};
 
 /// Each group gives at least this many messages to a merged page.
 const GROUP_PAGE_MIN: usize = 16;
-/// A suggestion looks at about this many topics, and as many filters.
-const SAMPLE: usize = 4_096;
 /// How long a publisher waits to hear whether a group has subscribers.
 const SUBSCRIBERS_WITHIN: Duration = Duration::from_secs(2);
 
@@ -34,13 +29,17 @@ const SUBSCRIBERS_WITHIN: Duration = Duration::from_secs(2);
 pub struct RetainedBounds {
     /// An index of 0 is not known yet. Any replica may then answer.
     groups: Vec<(GroupId, u64)>,
+    /// The groups have all that moves had brought them up to this meta index.
+    moved_index: u64,
 }
 
 impl RetainedBounds {
-    /// The bound of a filter whose messages are all in one group.
+    /// The bound of a filter whose messages are all in one group. Its pattern is active, so none of them will move.
     pub fn of_group(group: GroupId, index: u64) -> Self {
-        let groups = vec![(group, index)];
-        Self { groups }
+        Self {
+            groups: vec![(group, index)],
+            moved_index: u64::MAX,
+        }
     }
 
     /// Tells whether only the meta group is read.
@@ -52,40 +51,17 @@ impl RetainedBounds {
         self.groups.iter().all(|(_, index)| *index > 0)
     }
 
-    /// The highest version within the bound of a session group. `None` for the meta group.
-    pub fn version_of(&self, group: GroupId) -> Option<u64> {
-        let bound = self.groups.iter().find(|(one, _)| *one == group);
-        bound.map(|(_, index)| device_version(*index))
+    /// The highest version within the bound of the session group that has retained a message. `None` if the meta group has
+    /// retained it, wherever it is now, or if its pattern is newer than the bounds.
+    pub fn version_for(&self, found: &Found) -> Option<u64> {
+        let (_, index) = self.groups.iter().find(|(one, _)| *one == found.group)?;
+        is_device_version(found.retained.index()).then(|| device_version(*index))
     }
 
     /// Makes all indexes unknown.
     pub fn reset(&mut self) {
         self.groups.iter_mut().for_each(|(_, index)| *index = 0);
     }
-}
-
-/// What the meta group holds.
-#[derive(Debug, Clone, Copy)]
-pub struct MetaLoad {
-    /// The last applied index.
-    pub index: u64,
-    pub retained: usize,
-    pub retained_bytes: u64,
-    /// The routes to nodes and to session groups.
-    pub routes: usize,
-    /// Some nodes lack replicas of some session groups.
-    pub is_spread: bool,
-}
-
-/// Why a pattern was not added.
-#[derive(Debug, thiserror::Error)]
-pub enum AddPatternError {
-    /// Nothing has changed.
-    #[error("{0}")]
-    Conflict(String),
-    /// The pattern may have been added.
-    #[error(transparent)]
-    Unconfirmed(#[from] Refused),
 }
 
 impl Cluster {
@@ -105,42 +81,6 @@ impl Cluster {
         })
     }
 
-    /// Adds a pattern, and waits until all nodes use it. Returns `false` if the cluster already had it.
-    pub fn add_device_topic(
-        &self,
-        pattern: DevicePattern,
-    ) -> BoxFuture<'_, Result<bool, AddPatternError>> {
-        Box::pin(async move {
-            if self.feature_level() < FeatureLevel::DEVICE_TOPICS {
-                let why = "device topics need feature level 9: finish the upgrade of all nodes";
-                return Err(AddPatternError::Conflict(why.into()));
-            }
-            self.read_index().await?;
-            let is_new = !self.device_topics().topics().patterns().contains(&pattern);
-            // Read the index after the patterns. Another node may have declared this one since the ReadIndex.
-            let mut index = self.node.meta.read().index();
-            let text = pattern.as_str();
-            if is_new {
-                let proposed = self.change_patterns(Step::Propose, text, 0).await?;
-                // The nodes finish what they have sent to the meta group before they knew of the proposal.
-                self.barrier(proposed).await?;
-                let _ = timeout(self.barrier_max(), self.routed(proposed)).await;
-                if let Some(topic) = self.first_retained(pattern.filter()).await {
-                    self.change_patterns(Step::Withdraw, text, proposed).await?;
-                    return Err(AddPatternError::Conflict(format!(
-                        "the pattern would hide retained messages, such as that of `{topic}`: delete them first, or restore a \
-                         backup into a new cluster with `cluster.device_topics`"
-                    )));
-                }
-                index = self.change_patterns(Step::Declare, text, proposed).await?;
-            }
-            self.barrier(index).await?;
-            let activated = self.change_patterns(Step::Activate, text, 0).await?;
-            self.barrier(activated).await?;
-            Ok(is_new)
-        })
-    }
-
     /// Like [`Cluster::routed`], for all that the nodes have retained so far in any group. The caller limits the wait.
     pub fn routed_now(&self) -> BoxFuture<'_, Result<(), Refused>> {
         Box::pin(async move {
@@ -149,74 +89,15 @@ impl Cluster {
         })
     }
 
-    pub fn meta_load(&self) -> MetaLoad {
-        let meta = self.node.meta.read();
-        let mut placement = meta.placement().values();
-        MetaLoad {
-            index: meta.index(),
-            retained: meta.retained().len(),
-            retained_bytes: meta.retained().bytes(),
-            routes: meta.routes().counts().0 + meta.routes().count_group(),
-            is_spread: placement.any(|set| set.members.len() < meta.members().len()),
-        }
-    }
-
-    /// Patterns that would take much out of the meta group, judged by a sample of its retained messages and routes. It walks
-    /// over all retained messages, so call it on a thread that may block.
-    pub fn suggest_device_topics(&self) -> Vec<DevicePattern> {
-        let retained = self.node.meta.read().retained().tree().clone();
-        let sample = retained.iter().step_by(retained.len() / SAMPLE + 1);
-        let topics =
-            Vec::from_iter(sample.map(|one| String::from_utf8_lossy(one.topic()).into_owned()));
-        let filters = self.node.meta.read().routes().sample_durable(SAMPLE);
-        suggest(&[topics, filters], self.device_topics().topics())
-    }
-
-    async fn change_patterns(
-        &self,
-        step: Step,
-        pattern: &str,
-        proposed_index: u64,
-    ) -> Result<u64, AddPatternError> {
-        let command = Command::ChangeDeviceTopics(ChangeDeviceTopics {
-            step: step.into(),
-            pattern: pattern.into(),
-            proposed_index,
-        });
-        let committed = timeout(
-            self.barrier_max(),
-            self.incarnation()?.proposers.meta(command),
-        );
-        let (index, reply) = committed.await.map_err(|_| Refused::TimedOut)??;
-        self.node.meta_applied(index).await;
-        match RefusedReply::decode(reply)
-            .map_err(|_| Refused::NotServing)?
-            .reason
-        {
-            reason if reason.is_empty() => Ok(index),
-            reason => Err(AddPatternError::Conflict(reason)),
-        }
-    }
-
-    /// Searches the meta group in short steps, so that apply never waits for long.
-    async fn first_retained(&self, filter: &TopicFilter) -> Option<String> {
-        let mut after = None;
-        loop {
-            let page = self.meta_page(filter, after.as_deref(), 1);
-            if let Some(one) = page.found.first() {
-                return Some(String::from_utf8_lossy(one.retained.topic()).into_owned());
-            }
-            after = Some(page.next?);
-            tokio::task::yield_now().await;
-        }
-    }
-
     /// The session groups that may hold retained messages for a filter, without their indexes.
     pub fn retained_bounds(&self, filter: &TopicFilter) -> RetainedBounds {
         let meta = self.node.meta.read();
-        let groups = meta.device_patterns().declared().groups_in(filter);
-        let groups = groups.into_iter().map(|group| (group, 0)).collect();
-        RetainedBounds { groups }
+        let patterns = meta.device_patterns();
+        let groups = patterns.declared().groups_in(filter).into_iter();
+        RetainedBounds {
+            groups: groups.map(|group| (group, 0)).collect(),
+            moved_index: patterns.changed_index(),
+        }
     }
 
     /// Sets each unknown index to one that covers all that its group has committed so far. Waits while a group has no leader.
@@ -239,27 +120,59 @@ impl Cluster {
         limit: usize,
     ) -> BoxFuture<'a, Page> {
         Box::pin(async move {
-            if bounds.is_empty() {
-                return self.meta_page(filter, after, limit);
-            }
-            // A hash spreads the devices evenly, so each group has about the same share of a page.
-            let share = (limit / bounds.groups.len()).max(GROUP_PAGE_MIN).min(limit);
-            let groups = bounds.groups.iter();
-            let pages = groups.map(|bound| reading::page(&self.node, *bound, filter, after, share));
-            let mut pages = join_all(pages).await;
-            pages.push(self.meta_page(filter, after, limit));
-            let mut page = Page::merge(pages, limit);
+            let mut page = self.merged_page(filter, bounds, after, limit).await;
             if let Some(large) = page.found.pop_if(|last| last.lacks_payload) {
-                let bound = bounds.version_of(large.group).map_or(0, index_of_version);
-                let whole = reading::complete(&self.node, &large, bound).await;
-                page.found.extend(whole);
+                page.found
+                    .extend(reading::complete(&self.node, &large).await);
             }
             page
         })
     }
 
-    fn meta_page(&self, filter: &TopicFilter, after: Option<&str>, limit: usize) -> Page {
-        let (now_ms, meta) = (self.node.meta.time().now_ms(), self.node.meta.read());
+    /// The meta group is read first. So a message that moves meanwhile is in its page, or else in the page of its group.
+    async fn merged_page(
+        &self,
+        filter: &TopicFilter,
+        bounds: &RetainedBounds,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Page {
+        let (of_meta, leftovers, has_moved) = {
+            let meta = self.node.meta.read();
+            let mut page = self.meta_page(&meta, filter, after, limit);
+            let leftovers = Leftovers::split_off(&mut page, &meta);
+            (
+                page,
+                leftovers,
+                meta.device_patterns().changed_index() > bounds.moved_index,
+            )
+        };
+        let mut later = has_moved.then(|| self.retained_bounds(filter));
+        if let Some(later) = &mut later {
+            self.fix_bounds(later).await;
+        }
+        let groups = &later.as_ref().unwrap_or(bounds).groups;
+        if groups.is_empty() {
+            return of_meta;
+        }
+        // A hash spreads the devices evenly, so each group has about the same share of a page.
+        let share = (limit / groups.len()).max(GROUP_PAGE_MIN).min(limit);
+        let read = |bound: &(GroupId, u64)| {
+            reading::page(&self.node, *bound, &leftovers, filter, after, share)
+        };
+        let mut pages = join_all(groups.iter().map(read)).await;
+        pages.push(of_meta);
+        Page::merge(pages, limit)
+    }
+
+    pub(super) fn meta_page(
+        &self,
+        meta: &MetaState,
+        filter: &TopicFilter,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Page {
+        let now_ms = self.node.meta.time().now_ms();
         Page::read(GroupId::META, meta.retained(), filter, after, limit, now_ms)
     }
 
@@ -308,10 +221,11 @@ impl Cluster {
     }
 
     async fn device_message(&self, topic: &TopicName) -> Option<Retained> {
-        let group = self.device_topics().group_of(topic.as_str().as_bytes())?;
+        self.device_topics().group_of(topic.as_str().as_bytes())?;
         let filter = TopicFilter::parse(topic.text().clone()).ok()?;
-        let index = reading::group_index(&self.node, group).await;
-        let page = reading::page(&self.node, (group, index), &filter, None, 1).await;
+        let mut bounds = self.retained_bounds(&filter);
+        self.fix_bounds(&mut bounds).await;
+        let page = self.merged_page(&filter, &bounds, None, 1).await;
         page.found.into_iter().next().map(|one| one.retained)
     }
 
@@ -320,11 +234,12 @@ impl Cluster {
         &'a self,
         topic: &'a TopicName,
         client: &'a [u8],
+        ended_index: u64,
         ended_ms: u64,
     ) -> BoxFuture<'a, Result<bool, Refused>> {
         let yields = async move {
             let stored = self.device_message(topic).await;
-            stored.is_some_and(|stored| device_will_yields(&stored, client, ended_ms))
+            stored.is_some_and(|stored| device_will_yields(&stored, client, ended_index, ended_ms))
         };
         let yields = timeout(self.barrier_max(), yields);
         Box::pin(async move { yields.await.map_err(|_| Refused::TimedOut) })

@@ -15,6 +15,7 @@ mod member_lanes;
 mod membership;
 mod operators;
 mod ordered_topics;
+mod patterns;
 mod publishes;
 mod queue_limits;
 mod quota_use;
@@ -35,7 +36,7 @@ pub use arrivals::Survey;
 pub use backlogs::{BacklogBudget, GroupCopies};
 use bytes::Bytes;
 pub use clients::Opened;
-pub use devices::{AddPatternError, MetaLoad, RetainedBounds};
+pub use devices::RetainedBounds;
 pub use enqueuing::Patience;
 pub use flotte_cluster_base::fatal::FatalError;
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
@@ -70,6 +71,7 @@ use flotte_mqtt::{ClientId, QoS};
 use flotte_proto::{Forward, Retain, meta_command, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
+pub use patterns::{AddPatternError, MetaLoad, PatternState};
 pub use publishes::{PublishAttempt, StoredPublish};
 pub use quota_use::QuotaUse;
 pub use sessions::DurableSession;
@@ -402,9 +404,10 @@ impl Cluster {
         budget.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Tells whether a will that was held back yields to a retained message in the local replica.
+    /// Tells whether a will that was held back yields to a retained message in the local replica. This knows no device topics.
     pub fn will_yields(&self, topic: &TopicName, client: &[u8], ended_index: u64) -> bool {
         ended_index > 0
+            && self.retaining_group(topic.as_str()) == GroupId::META
             && self
                 .node
                 .meta
@@ -420,9 +423,11 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Returns `false` only if no retained message of the meta group matches a filter. It takes a single search.
+    /// Returns `false` only if no retained message matches a filter. It takes a single search.
     pub fn may_have_retained(&self, filter: &TopicFilter) -> bool {
-        self.node.meta.read().retained().tree().may_match(filter)
+        let meta = self.node.meta.read();
+        let patterns = meta.device_patterns().declared().topics();
+        meta.retained().tree().may_match(filter) || patterns.owners_in(filter).next().is_some()
     }
 
     /// Visits up to `limit` unexpired messages of the meta group that match a filter, in order, starting after the topic `after`. `visit`
@@ -434,16 +439,15 @@ impl Cluster {
         limit: usize,
         visit: &mut dyn FnMut(&Retained, Option<u64>),
     ) -> Option<String> {
-        let meta = &self.node.meta;
-        let now = meta.time().now_ms();
+        let (now, meta) = (self.node.meta.time().now_ms(), self.node.meta.read());
+        let declared = meta.device_patterns().declared();
         let visit = |retained: &Retained| match retained.left_ms(now) {
             Some(0) => {}
+            // Its group may have a newer message.
+            _ if declared.group_of(retained.topic()).is_some() => {}
             left => visit(retained, left),
         };
-        meta.read()
-            .retained()
-            .tree()
-            .page(filter, after, limit, visit)
+        meta.retained().tree().page(filter, after, limit, visit)
     }
 
     /// The date at which a message was retained, in ms since the Unix epoch.

@@ -1777,9 +1777,11 @@ pub struct ChangeDeviceTopics {
     pub step: i32,
     #[prost(string, tag = "2")]
     pub pattern: ::prost::alloc::string::String,
-    /// For WITHDRAW and DECLARE: the index of the PROPOSE.
+    /// For WITHDRAW and DECLARE: the index of the PROPOSE. For the ACTIVATE that ends a move: its number.
     #[prost(uint64, tag = "3")]
     pub proposed_index: u64,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Nested message and enum types in `ChangeDeviceTopics`.
 pub mod change_device_topics {
@@ -1805,6 +1807,10 @@ pub mod change_device_topics {
         Declare = 3,
         /// All nodes know this pattern and the earlier ones, so their own filters need no routes.
         Activate = 4,
+        /// Since level 11: like PROPOSE, but neither a Retain nor another proposal ends it. Its DECLARE begins a move.
+        ProposeMove = 5,
+        /// Since level 11: removes the leftovers of `topics`, which their groups have taken.
+        Drop = 6,
     }
     impl Step {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1818,6 +1824,8 @@ pub mod change_device_topics {
                 Self::Withdraw => "WITHDRAW",
                 Self::Declare => "DECLARE",
                 Self::Activate => "ACTIVATE",
+                Self::ProposeMove => "PROPOSE_MOVE",
+                Self::Drop => "DROP",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1828,6 +1836,8 @@ pub mod change_device_topics {
                 "WITHDRAW" => Some(Self::Withdraw),
                 "DECLARE" => Some(Self::Declare),
                 "ACTIVATE" => Some(Self::Activate),
+                "PROPOSE_MOVE" => Some(Self::ProposeMove),
+                "DROP" => Some(Self::Drop),
                 _ => None,
             }
         }
@@ -1845,6 +1855,66 @@ pub struct DeviceTopicsRecord {
     pub proposed: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub proposed_index: u64,
+    /// The proposal came from PROPOSE_MOVE.
+    #[prost(bool, tag = "5")]
+    pub proposes_move: bool,
+    #[prost(message, optional, tag = "6")]
+    pub last_move: ::core::option::Option<PatternMove>,
+}
+/// The move of the retained messages that fit a new pattern, from the meta group to the session groups. It lasts until the pattern
+/// is active. From level 11 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PatternMove {
+    #[prost(string, tag = "1")]
+    pub pattern: ::prost::alloc::string::String,
+    /// The index of the DECLARE, and its state time.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    #[prost(uint64, tag = "3")]
+    pub began_ms: u64,
+    /// The index of the DECLARE or of the last DROP.
+    #[prost(uint64, tag = "4")]
+    pub changed_index: u64,
+}
+/// A retained message of the meta group that fits a declared pattern.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Leftover {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<RetainedMessage>,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+    /// The remaining lifetime; unset = never expires.
+    #[prost(uint64, optional, tag = "4")]
+    pub left_ms: ::core::option::Option<u64>,
+}
+/// Gives leftovers to the group of their owners. It takes each one once. The reply is a RetainReply: STORED, or OVERTAKEN if the parts
+/// are lost. From level 11 on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Adopt {
+    /// The number of the move.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub leftovers: ::prost::alloc::vec::Vec<Leftover>,
+    /// The group has taken all its leftovers with earlier topics.
+    #[prost(bool, tag = "3")]
+    pub in_order: bool,
+    /// The properties and the payload of the only leftover came in parts.
+    #[prost(message, optional, tag = "4")]
+    pub assembled: ::core::option::Option<Assembled>,
+}
+/// The leftovers that a session group has taken in its last move. Further records add topics.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdoptionRecord {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// All up to this topic; empty = none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub upto: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// The position of a topic's pattern among all patterns, and that of the client id among the levels. Both count from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1855,7 +1925,7 @@ pub struct DeviceOwner {
     pub level: u32,
 }
 /// Retains a message in the session group of its topic's owner. The reply is RetainReply.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeviceRetain {
     #[prost(message, optional, tag = "1")]
     pub retain: ::core::option::Option<Retain>,
@@ -1870,6 +1940,12 @@ pub struct DeviceRetain {
     /// The memory that the nodes of the group have for its retained messages; unset = no limit.
     #[prost(uint64, optional, tag = "5")]
     pub memory_max: ::core::option::Option<u64>,
+    /// Since level 11: the leftover of the topic. The group takes it first.
+    #[prost(message, optional, tag = "6")]
+    pub adopt: ::core::option::Option<Adopt>,
+    /// Since level 11: the meta group would have ordered this message, because of the deletions before a move.
+    #[prost(bool, tag = "7")]
+    pub was_mixed: bool,
 }
 /// What a group holds of retained messages at a log index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2264,7 +2340,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 70, 71, 72, 73, 74"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 62, 70, 71, 72, 73, 74"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -2332,6 +2408,8 @@ pub mod session_command {
         DeviceRetain(super::DeviceRetain),
         #[prost(message, tag = "61")]
         DeviceSubscribe(super::DeviceSubscribe),
+        #[prost(message, tag = "62")]
+        Adopt(super::Adopt),
         #[prost(message, tag = "70")]
         RefusePublish(super::RefusePublish),
         #[prost(message, tag = "71")]
@@ -3562,7 +3640,7 @@ pub struct HomeGone {
 pub struct GroupRecord {
     #[prost(
         oneof = "group_record::Record",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 30, 31, 40, 41, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70"
     )]
     pub record: ::core::option::Option<group_record::Record>,
 }
@@ -3624,6 +3702,8 @@ pub mod group_record {
         /// The copies that come next are jobs that go back to their shared queues. From level 10 on.
         #[prost(bool, tag = "69")]
         UnsentJobs(bool),
+        #[prost(message, tag = "70")]
+        Adoption(super::AdoptionRecord),
     }
 }
 /// A shared queue or a lane at its end. From level 9 on.
@@ -5207,7 +5287,7 @@ pub struct GroupSummary {
 /// Asks about the retained messages of device topics. Without `kind`, only for the usage. From feature level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetainedAsked {
-    #[prost(oneof = "retained_asked::Kind", tags = "1, 2, 3, 63")]
+    #[prost(oneof = "retained_asked::Kind", tags = "1, 2, 3, 4, 63")]
     pub kind: ::core::option::Option<retained_asked::Kind>,
 }
 /// Nested message and enum types in `RetainedAsked`.
@@ -5220,6 +5300,8 @@ pub mod retained_asked {
         Piece(super::PieceAsked),
         #[prost(message, tag = "3")]
         Branches(super::BranchesAsked),
+        #[prost(message, tag = "4")]
+        Taken(super::TakenAsked),
         /// Asks whether a session of the group subscribes to this topic.
         #[prost(string, tag = "63")]
         Subscribed(::prost::alloc::string::String),
@@ -5252,6 +5334,14 @@ pub struct BranchesAsked {
     #[prost(uint32, tag = "3")]
     pub limit: u32,
 }
+/// Asks which leftovers of a move the group has taken. From level 11 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakenAsked {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RetainedAnswer {
     #[prost(message, optional, tag = "1")]
@@ -5263,6 +5353,9 @@ pub struct RetainedAnswer {
     /// The topic or the level after which the next page begins; unset = this is the last page.
     #[prost(string, optional, tag = "4")]
     pub next: ::core::option::Option<::prost::alloc::string::String>,
+    /// For `taken`: one for each topic, as of `usage.index`.
+    #[prost(bool, repeated, tag = "5")]
+    pub taken: ::prost::alloc::vec::Vec<bool>,
     /// For `subscribed`: no session of the group subscribes.
     #[prost(bool, tag = "63")]
     pub unmatched: bool,

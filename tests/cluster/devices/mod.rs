@@ -1,6 +1,7 @@
 //! Device topics: all of MQTT holds for them, at nodes with and without a replica of their group, and the meta group stays out.
 
 mod failures;
+mod moving;
 mod operating;
 mod protocol;
 

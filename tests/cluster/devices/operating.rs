@@ -14,7 +14,7 @@ use super::{
 };
 use crate::common::{ctl, numbers, take};
 
-fn add(node: SocketAddr, pattern: &str) -> (u16, String) {
+pub(super) fn add(node: SocketAddr, pattern: &str) -> (u16, String) {
     admin::post(
         node,
         "/api/v1/device-topics",
@@ -23,7 +23,7 @@ fn add(node: SocketAddr, pattern: &str) -> (u16, String) {
     .expect("an answer")
 }
 
-fn items(node: SocketAddr, path: &str) -> Vec<Value> {
+pub(super) fn items(node: SocketAddr, path: &str) -> Vec<Value> {
     let (mut all, mut cursor) = (Vec::new(), String::new());
     loop {
         let page = admin::json(node, &format!("/api/v1/{path}{cursor}")).expect("a page");
@@ -38,9 +38,7 @@ fn items(node: SocketAddr, path: &str) -> Vec<Value> {
 #[test]
 fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
     on_spread(async |cluster| {
-        let (node, site) = (cluster.nodes[1].admin(), fresh("s"));
-        let mut client = guest(cluster.mqtt(0)).await;
-        retain(&mut client, &format!("{site}/7"), "x").await;
+        let node = cluster.nodes[1].admin();
         for (pattern, status, words) in [
             ("a/+/status", 400, "exactly one level"),
             ("{client}/{client}", 400, "exactly one level"),
@@ -49,11 +47,6 @@ fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
                 "a/fleet/{client}/#",
                 409,
                 "also fit `+/fleet/{client}/cmd/#`",
-            ),
-            (
-                &format!("{site}/{{client}}"),
-                409,
-                &format!("that of `{site}/7`"),
             ),
         ] {
             let answer = add(node, pattern);
@@ -64,8 +57,6 @@ fn a_bad_pattern_is_refused_with_the_reason_and_changes_nothing() {
         }
         assert_eq!(add(node, "+/fleet/{client}/state").0, 200);
         assert_eq!(items(node, "device-topics").len(), 3);
-        let kept = BTreeMap::from([(format!("{site}/7"), "x".to_owned())]);
-        expect_replay(&mut client, &format!("{site}/+"), 1, &kept).await;
     });
     let launch = Launch::new("overlap").device_topics("a/{client},{client}/b");
     let (code, said) = launch.run_to_end(super::PATIENCE);
@@ -154,9 +145,10 @@ fn retained_messages_that_race_with_a_new_pattern_are_not_hidden() {
                 sender.recv_ack(4, id).await;
             }
             let answer = adding.join().expect("it ends");
-            assert!(matches!(answer.0, 201 | 409), "{answer:?}");
+            assert!(matches!(answer.0, 201 | 202), "{answer:?}");
             let last = BTreeMap::from([(topic.clone(), "5".to_owned())]);
             expect_replay(&mut guest(cluster.mqtt(2)).await, &topic, 1, &last).await;
+            super::moving::until_active(node).await;
         }
     });
 }

@@ -105,7 +105,8 @@ fn live(plan: &Plan) {
 
     let joining = machines[3].hold(Launch::new("n4")).arg("--join");
     nodes.push(joining.arg(nodes[0].cluster().to_string()).start());
-    fleet.check("a join", &mut nodes);
+    succeed(&nodes[3], &["device-topics", "add", "status/{client}"]);
+    fleet.check("a join and a new pattern", &mut nodes);
 
     let mut leaving = nodes.remove(1);
     succeed(&leaving, &["leave"]);
@@ -147,7 +148,7 @@ impl Machine {
 
 /// The clients of the cluster.
 struct Fleet {
-    /// They sleep, and each gets a command in each round.
+    /// They sleep, and each gets a command in each round. Each has a retained status.
     devices: Vec<String>,
     sink: Hook,
     /// The rounds so far. Each also has a job for the worker, and a record for the sink.
@@ -165,6 +166,12 @@ impl Fleet {
                         .map(async |id| abandon(node.mqtt(), id, &format!("commands/{id}")).await),
                 )
                 .await;
+            }
+            let mut gateway = publisher(node.mqtt()).await;
+            for id in &devices {
+                gateway
+                    .publish(publish(format!("status/{id}")).qos1(1).retain().payload(id))
+                    .await;
             }
             abandon(node.mqtt(), "worker", "$share/workers/jobs").await;
             for (id, filter) in FORGOTTEN.into_iter().zip(["#", "readings/#", "readings/+"]) {
@@ -239,6 +246,13 @@ impl Fleet {
             for topic in commands.chain(["jobs".into(), self.sink.topic("a")]) {
                 publish_numbers(&mut backend, &topic, round.clone()).await;
             }
+            backend.subscribe("status/+", 1).await;
+            let statuses = take(&mut backend, self.devices.len()).await;
+            assert!(
+                statuses
+                    .iter()
+                    .all(|one| one.topic().as_bytes().ends_with(&one.payload()))
+            );
             let mut worker = come(node.mqtt(), "worker").await;
             // The acknowledgement of an earlier job may have died with its node.
             while numbers(&take(&mut worker, 1).await) != [round.start] {}

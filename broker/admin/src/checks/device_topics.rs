@@ -47,8 +47,7 @@ pub(crate) async fn suggestion(shared: &Shared) -> Option<Judgement> {
     }
     let patterns = Vec::from_iter(patterns.iter().map(|one| format!("`{one}`"))).join(", ");
     let finding = format!("{finding}; many of them fit {patterns}");
-    let advice = "if `{client}` is a client id there, make them device topics: add each pattern with `flotte ctl device-topics \
-                  add`, or, if retained messages fit it, restore a backup into a new cluster with `cluster.device_topics`";
+    let advice = "if `{client}` is a client id there, make them device topics with `flotte ctl device-topics add --suggested`";
     // A node that has a replica of every group holds everything anyway.
     let verdict = if before.is_spread {
         Verdict::Warn

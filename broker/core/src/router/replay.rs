@@ -276,7 +276,7 @@ impl Router {
         let cluster = self.cluster();
         let read = cluster.read_retained(&replay.filter, &reader.applied, after, reader.limit);
         let mut page = replay.unless_cancelled(read).await?;
-        let upto = |one: &Found| replay.bounds.version_of(one.group).unwrap_or(replay.upto);
+        let upto = |one: &Found| replay.bounds.version_for(one).unwrap_or(replay.upto);
         page.found.retain(|one| {
             one.retained.index() <= upto(one) && !is_stored_death(one.retained.topic())
         });

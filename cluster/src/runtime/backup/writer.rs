@@ -17,7 +17,7 @@ use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::task::spawn;
 use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::MOVES;
-use flotte_cluster_state::meta::Retained;
+use flotte_cluster_state::meta::{MetaState, Retained};
 use flotte_cluster_users::Users;
 use flotte_proto::backup_record::Record;
 use flotte_proto::backup_request::Step;
@@ -145,6 +145,7 @@ impl Writer {
     /// Copies all groups. Returns the users, the sinks and bans, and the retained messages.
     async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
         self.check_no_restore().await?;
+        let moved_index = moved_index_of(&self.node.meta.read())?;
         let mut attempts = 1..ATTEMPTS_MAX;
         while let Some(group) = self.copy_groups().await? {
             let why = "workers keep giving QoS 2 jobs back to its shared queues".to_owned();
@@ -154,7 +155,13 @@ impl Writer {
         self.check_no_restore().await?;
         let node = Arc::clone(&self.node);
         let copy = move || {
-            let retained = node.meta.read().retained().tree().clone();
+            let retained = {
+                let meta = node.meta.read();
+                if moved_index_of(&meta)? != moved_index {
+                    return Err(Error::Moving);
+                }
+                meta.retained().tree().clone()
+            };
             let users = node.meta.read().users().clone();
             let sinks = Vec::from_iter(
                 node.meta
@@ -163,13 +170,13 @@ impl Writer {
                     .iter()
                     .map(|sink| Record::Sink(sink.record.clone())),
             );
-            (
+            Ok((
                 users,
                 [sinks, bans::records(&node)].concat(),
                 retained.iter().cloned().collect(),
-            )
+            ))
         };
-        spawn_blocking(copy).await.map_err(|_| Error::NotServing)
+        spawn_blocking(copy).await.map_err(|_| Error::NotServing)?
     }
 
     /// Also brings the local replica of the meta group up to date.
@@ -294,6 +301,15 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         self.incarnation.tasks.spawn(self.notify_all(Step::End));
+    }
+}
+
+/// The meta index at which retained messages have last moved. Fails while they move.
+fn moved_index_of(meta: &MetaState) -> Result<u64, Error> {
+    let patterns = meta.device_patterns();
+    match patterns.moving() {
+        Some(_) => Err(Error::Moving),
+        None => Ok(patterns.changed_index()),
     }
 }
 

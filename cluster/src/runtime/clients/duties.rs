@@ -39,6 +39,10 @@ impl ClientDuties {
             Arc::clone(&this.node),
             Arc::clone(&this.incarnation),
         ));
+        tasks.spawn(devices::moving::move_leftovers(
+            Arc::clone(&this.node),
+            Arc::clone(&this.incarnation),
+        ));
         tasks.spawn(devices::maintain(
             Arc::clone(&this.node),
             Arc::clone(&this.incarnation),

@@ -121,7 +121,12 @@ pub fn refuse(
         message.properties.clear();
     }
     let deleted = propose(node, incarnation, retain);
-    Box::pin(async move { Ok((deleted.await?.0, retain_reply::Result::Quota)) })
+    Box::pin(async move {
+        Ok(match deleted.await? {
+            moved @ (_, retain_reply::Result::Moved) => moved,
+            (index, _) => (index, retain_reply::Result::Quota),
+        })
+    })
 }
 
 /// Tells the cluster if this node's budget has changed, or if its Up came before the feature level that stores the budget.

@@ -2,6 +2,8 @@
 //! track of what the groups hold.
 
 pub mod ends;
+mod lines;
+pub mod moving;
 pub mod reading;
 pub mod retaining;
 pub mod rounds;
@@ -32,7 +34,7 @@ const USAGE_EVERY_NEAR: Duration = Duration::from_millis(50);
 pub struct Devices {
     pub usages: Mutex<Usages>,
     pub ends: ends::Ends,
-    line: retaining::Line,
+    lines: lines::Lines,
     rounds: rounds::AllRounds,
 }
 
@@ -107,7 +109,8 @@ async fn note_usage(node: &Node, group: GroupId) {
 async fn activate(node: &Node, incarnation: &Incarnation) -> Option<()> {
     let (pattern, index) = {
         let meta = node.meta.read();
-        let pattern = meta.device_patterns().inactive();
+        let patterns = meta.device_patterns();
+        let pattern = patterns.inactive().filter(|_| patterns.moving().is_none());
         (pattern?.to_string(), meta.index())
     };
     node.meta_group.is_leader().then_some(())?;
@@ -115,7 +118,7 @@ async fn activate(node: &Node, incarnation: &Incarnation) -> Option<()> {
     let command = Command::ChangeDeviceTopics(ChangeDeviceTopics {
         step: Step::Activate.into(),
         pattern,
-        proposed_index: 0,
+        ..ChangeDeviceTopics::default()
     });
     incarnation.proposers.meta(command).await.ok().map(drop)
 }

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::group::{GroupMachine, index_of_version};
+use flotte_cluster_state::group::{GroupMachine, index_of_version, is_device_version};
 use flotte_cluster_steps::clients::remote::{AGAIN, APPLIED_WITHIN};
+use flotte_cluster_steps::devices::leftovers::Leftovers;
 use flotte_cluster_steps::devices::{Found, Page, branches, piece};
 use flotte_mqtt::topic::TopicFilter;
 use flotte_proto::retained_asked::Kind;
@@ -61,8 +62,27 @@ async fn ask_leader(node: &Node, group: GroupId) -> Option<u64> {
     select_ok(asks).await.ok().map(|(index, _)| index)
 }
 
-/// Reads a page from a replica that has applied `index`.
+/// Reads a page from a replica that has applied `index`, with the leftovers that the group has not taken. It is ready for
+/// [`Page::merge`].
 pub async fn page(
+    node: &Node,
+    (group, index): (GroupId, u64),
+    leftovers: &Leftovers,
+    filter: &TopicFilter,
+    after: Option<&str>,
+    limit: usize,
+) -> Page {
+    let Some(question) = leftovers.question(group) else {
+        return own_page(node, (group, index), filter, after, limit).await;
+    };
+    let answer = ask(node, group, index, Kind::Taken(question)).await;
+    let index = answer.usage.map_or(index, |usage| usage.index);
+    let mut page = own_page(node, (group, index), filter, after, limit).await;
+    leftovers.add_valid(group, &answer.taken, &mut page);
+    page
+}
+
+async fn own_page(
     node: &Node,
     (group, index): (GroupId, u64),
     filter: &TopicFilter,
@@ -81,17 +101,21 @@ pub async fn page(
 }
 
 /// Fetches a message with its large payload. If it is replaced meanwhile, this returns the new one, or `None` if it is gone.
-/// `bound` is the index at which its page was read.
-pub async fn complete(node: &Node, found: &Found, bound: u64) -> Option<Found> {
+pub async fn complete(node: &Node, found: &Found) -> Option<Found> {
     let (group, topic) = (found.group, String::from_utf8_lossy(found.retained.topic()));
     let (mut version, mut payload) = (found.retained.index(), BytesMut::new());
+    // The version of a moved or restored message does not tell which replicas have it.
+    let bound = if is_device_version(version) {
+        0
+    } else {
+        group_index(node, group).await
+    };
     loop {
         let offset = payload.len() as u64;
         let asked = Kind::Piece(PieceAsked {
             topic: topic.to_string(),
             offset,
         });
-        // The version of a restored message does not tell which replicas have it.
         let index = index_of_version(version).max(bound);
         let mut read = ask(node, group, index, asked).await.messages.pop()?;
         let record = read.record.as_mut()?;
@@ -145,6 +169,18 @@ pub async fn answer(machine: Arc<GroupMachine>, asked: RetainedAsked) -> Retaine
                 messages: Vec::from_iter(found.first().map(|found| piece(found, one.offset))),
                 ..RetainedAnswer::default()
             }
+        }
+        Some(Kind::Taken(asked)) => {
+            let state = machine.read();
+            let taken = asked
+                .topics
+                .iter()
+                .map(|topic| state.has_taken(asked.number, topic));
+            return RetainedAnswer {
+                taken: taken.collect(),
+                usage: Some(state.retained_usage()),
+                ..RetainedAnswer::default()
+            };
         }
         Some(Kind::Subscribed(topic)) => RetainedAnswer {
             unmatched: !machine.read().has_subscriber(&topic),

@@ -5,32 +5,26 @@ use std::sync::Arc;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::group::device_version;
-use flotte_cluster_state::meta::{MetaState, retained_memory};
-use flotte_cluster_steps::devices::Reserved;
+use flotte_cluster_state::meta::retained_memory;
+use flotte_cluster_steps::devices::{Reserved, leftovers};
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Answer;
-use flotte_proto::{DeviceRetain, Retain, RetainReply, RetainedUsage};
+use flotte_proto::retained_asked::Kind;
+use flotte_proto::{DeviceRetain, Retain, RetainReply, RetainedUsage, TakenAsked};
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::oneshot::{self, error::TryRecvError};
 
+use super::lines::Turn;
+use super::{moving, reading};
 use crate::local::Progress;
 use crate::runtime::clients::retained::{self, Outcome};
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::incarnation::large_messages::detach;
 use crate::runtime::node::Node;
 
-/// Keeps the order of this node's retained messages while a pattern is being added. The meta group may send such a message on to
-/// a session group, so later messages wait until its place is certain. Each waiting message belongs to a publisher's bounded queue.
-#[derive(Default)]
-pub struct Line {
-    /// Closes when the last message in the line is proposed for good.
-    last: Mutex<Option<oneshot::Receiver<()>>>,
-}
-
 /// A message on its way to a log.
+#[derive(Clone)]
 pub struct Retaining {
     pub node: Arc<Node>,
     pub incarnation: Arc<Incarnation>,
@@ -45,53 +39,82 @@ pub struct Retaining {
 impl Retaining {
     /// Proposes the message in call order, and resolves like `Cluster::retain`.
     pub fn propose(self) -> BoxFuture<'static, Outcome> {
-        let node = Arc::clone(&self.node);
-        let meta = node.meta.read();
+        let meta = self.node.meta.read();
         let (patterns, topic) = (meta.device_patterns(), self.topic());
         let (is_proposed, owner) = (
             patterns.is_proposed(topic),
             patterns.declared().owner_of(topic),
         );
+        let has_large_leftover = meta
+            .leftover(topic)
+            .is_some_and(|(one, _)| leftovers::is_large(one));
         drop(meta);
-        let mut last = node.devices.line.last.lock();
-        last.take_if(|last| last.try_recv() != Err(TryRecvError::Empty));
-        if last.is_none() && !is_proposed {
-            drop(last);
-            return self.propose_to(owner.map(|owner| owner.group));
-        }
-        let (turn, next) = oneshot::channel();
-        let (earlier, tasks) = (last.replace(next), self.incarnation.tasks.clone());
-        drop(last);
-        detach(&tasks, async move {
-            if let Some(earlier) = earlier {
-                let _ = earlier.await;
+        let lines = &self.node.devices.lines;
+        match owner {
+            None if !is_proposed => self.propose_to_meta(),
+            Some(owner) if !has_large_leftover && !lines.has(topic) => {
+                self.propose_to_group(owner.group)
             }
-            self.propose_in_turn(turn).await
-        })
+            _ => {
+                let (turn, tasks) = (lines.join(topic), self.incarnation.tasks.clone());
+                // The meta group either stores it, or answers that the pattern is declared by now.
+                let attempt = is_proposed.then(|| self.clone().propose_to_meta());
+                detach(&tasks, self.propose_in_turn(turn, attempt))
+            }
+        }
     }
 
-    async fn propose_in_turn(self, turn: oneshot::Sender<()>) -> Outcome {
-        let is_proposed = |meta: &MetaState| meta.device_patterns().is_proposed(self.topic());
-        if is_proposed(&self.node.meta.read()) {
-            let attempt = Retaining {
-                node: Arc::clone(&self.node),
-                incarnation: Arc::clone(&self.incarnation),
-                retain: self.retain.clone(),
-                is_refused: self.is_refused,
-                is_lazy: self.is_lazy,
-                progress: self.progress.clone(),
-            };
-            match attempt.propose_to(None).await {
+    async fn propose_in_turn(
+        self,
+        mut turn: Turn,
+        attempt: Option<BoxFuture<'static, Outcome>>,
+    ) -> Outcome {
+        turn.wait().await;
+        if let Some(attempt) = attempt {
+            match attempt.await {
                 // This node has applied the pattern by now.
                 Ok((_, Answer::Moved)) => {}
                 outcome => return outcome,
             }
         }
         let declared = Arc::clone(self.node.meta.read().device_patterns().declared());
-        let group = declared.group_of(self.topic().as_bytes());
-        let proposed = self.propose_to(group);
+        let group = declared
+            .group_of(self.topic().as_bytes())
+            .ok_or(Refused::NotServing)?;
+        self.bring_large_leftover(group).await?;
+        let proposed = self.propose_to_group(group);
         drop(turn);
         proposed.await
+    }
+
+    /// A small leftover travels with the message instead.
+    async fn bring_large_leftover(&self, group: GroupId) -> Result<(), Refused> {
+        let (node, now_ms) = (&self.node, self.node.meta.time().now_ms());
+        let command = {
+            let meta = node.meta.read();
+            let large = meta
+                .leftover(self.topic())
+                .filter(|(one, _)| leftovers::is_large(one));
+            large.map(|(one, number)| leftovers::adopt_one(one, number, now_ms))
+        };
+        let Some(command) = command.filter(|_| !self.is_refused || self.retain.evict) else {
+            return Ok(());
+        };
+        let asked = Kind::Taken(TakenAsked {
+            number: command.number,
+            topics: vec![self.topic().to_owned().into()],
+        });
+        if reading::ask(node, group, 0, asked).await.taken == [true] {
+            return Ok(());
+        }
+        moving::adopt(
+            node,
+            &self.incarnation,
+            group,
+            command,
+            self.progress.clone(),
+        )
+        .await
     }
 
     fn topic(&self) -> &str {
@@ -99,13 +122,6 @@ impl Retaining {
         message
             .and_then(|one| str::from_utf8(&one.topic).ok())
             .unwrap_or_default()
-    }
-
-    fn propose_to(self, group: Option<GroupId>) -> BoxFuture<'static, Outcome> {
-        match group {
-            Some(group) => self.propose_to_group(group),
-            None => self.propose_to_meta(),
-        }
     }
 
     fn propose_to_meta(mut self) -> BoxFuture<'static, Outcome> {
@@ -161,7 +177,7 @@ impl Retaining {
     }
 
     fn propose_to_group(mut self, group: GroupId) -> BoxFuture<'static, Outcome> {
-        let (node, is_refused) = (self.node, self.is_refused);
+        let (node, is_refused) = (Arc::clone(&self.node), self.is_refused);
         if is_refused && !self.retain.evict {
             return Box::pin(async { Ok((0, Answer::Quota)) });
         }
@@ -176,11 +192,23 @@ impl Retaining {
             message.payload.clear();
             message.properties.clear();
         }
-        let time_ms = node.devices.ends.after_breaks(node.meta.time().now_ms());
-        let size = size_of(&self.retain);
+        let now_ms = node.meta.time().now_ms();
+        let (time_ms, size) = (
+            node.devices.ends.after_breaks(now_ms),
+            size_of(&self.retain),
+        );
         let meta = node.meta.read();
+        if let Some(outcome) = meta.outcome_before_move(&self.retain, now_ms) {
+            return Box::pin(async move { Ok(outcome) });
+        }
+        let leftover = meta
+            .leftover(self.topic())
+            .filter(|(one, _)| !leftovers::is_large(one));
+        let message = self.retain.message.as_ref();
         let mut usages = node.devices.usages.lock();
         let command = DeviceRetain {
+            adopt: leftover.map(|(one, number)| leftovers::adopt_one(one, number, now_ms)),
+            was_mixed: message.is_some_and(|one| meta.was_mixed_before_move(one)),
             retain: Some(self.retain),
             assembled: None,
             time_ms,

@@ -19,7 +19,8 @@ use flotte_cluster_steps::refused::Refused;
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    Assembled, DeviceRetain, Enqueue, EnqueueReply, MessagePart, MessagePartReply, StorePublish,
+    Adopt, Assembled, DeviceRetain, Enqueue, EnqueueReply, MessagePart, MessagePartReply,
+    StorePublish,
 };
 use futures::future::BoxFuture;
 use metrics::counter;
@@ -278,14 +279,9 @@ impl Enqueuer {
                 .session(group, Command::StorePublish(store_publish));
         }
         let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
-        let this = Arc::clone(self);
-        detach(&self.tasks, async move {
-            let progressed = || progress.progressed();
-            let (number, _turn) = this.parting.turn(progressed).await;
-            store_publish.assembled = Some(this.assemble(group, number, held, &progressed).await?);
-            this.proposers
-                .session(group, Command::StorePublish(store_publish))
-                .await
+        self.commit_in_parts(group, held, Some(progress), move |assembled| {
+            store_publish.assembled = Some(assembled);
+            Command::StorePublish(store_publish)
         })
     }
 
@@ -307,13 +303,49 @@ impl Enqueuer {
                 .session(group, Command::DeviceRetain(command));
         }
         let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
+        self.commit_in_parts(group, held, progress, move |assembled| {
+            command.assembled = Some(assembled);
+            Command::DeviceRetain(command)
+        })
+    }
+
+    /// Commits leftovers in their group. A large one must be alone in its command, and continues even if the future is dropped.
+    pub fn adopt(
+        self: &Arc<Self>,
+        group: GroupId,
+        mut command: Adopt,
+        progress: Option<Arc<dyn Progress>>,
+    ) -> BoxFuture<'static, Result<Reply, Refused>> {
+        let first = command
+            .leftovers
+            .first_mut()
+            .and_then(|one| one.message.as_mut());
+        let Some(message) =
+            first.filter(|one| one.properties.len() + one.payload.len() > PART_BYTES)
+        else {
+            return self.proposers.session(group, Command::Adopt(command));
+        };
+        let held = [&mut message.properties, &mut message.payload].map(std::mem::take);
+        self.commit_in_parts(group, held, progress, move |assembled| {
+            command.assembled = Some(assembled);
+            Command::Adopt(command)
+        })
+    }
+
+    /// Sends properties and payload in parts, and then the command that names them.
+    fn commit_in_parts(
+        self: &Arc<Self>,
+        group: GroupId,
+        held: [Bytes; 2],
+        progress: Option<Arc<dyn Progress>>,
+        command: impl FnOnce(Assembled) -> Command + Send + 'static,
+    ) -> BoxFuture<'static, Result<Reply, Refused>> {
         let this = Arc::clone(self);
         detach(&self.tasks, async move {
             let progressed = || progress.iter().for_each(|progress| progress.progressed());
             let (number, _turn) = this.parting.turn(progressed).await;
-            command.assembled = Some(this.assemble(group, number, held, &progressed).await?);
-            let command = Command::DeviceRetain(command);
-            this.proposers.session(group, command).await
+            let assembled = this.assemble(group, number, held, &progressed).await?;
+            this.proposers.session(group, command(assembled)).await
         })
     }
 

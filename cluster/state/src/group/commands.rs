@@ -78,6 +78,10 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::LeaveShare(_)
         | Command::Moved(_) => FeatureLevel::DURABLE_SESSIONS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
+        Command::Adopt(_) => FeatureLevel::PATTERN_MOVES,
+        Command::DeviceRetain(one) if one.adopt.is_some() || one.was_mixed => {
+            FeatureLevel::PATTERN_MOVES
+        }
         Command::DeviceRetain(_) | Command::DeviceSubscribe(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AskLane(_) | Command::SetLane(_) | Command::AskKey(_) => FeatureLevel::LANES,
         Command::OrderTopic(_) => FeatureLevel::ORDERED_MESSAGES,

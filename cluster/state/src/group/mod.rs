@@ -42,5 +42,6 @@ pub use sessions::{
 };
 pub use state::{
     GroupState, NEVER_S, OrphanSearch, device_version, device_will_yields, index_of_version,
+    is_device_version,
 };
 pub use users::{Usage, Users};

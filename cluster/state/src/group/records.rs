@@ -122,6 +122,7 @@ impl GroupState {
             .extend(lanes.map(|(lane, delivered)| R::SinkLane(SinkLaneRecord { lane, delivered })));
         records.extend(self.ended_shares.records().map(R::EndedShare));
         records.extend(self.retained_keys.records().map(R::RetainedKeys));
+        records.extend(self.adoption.records().map(R::Adoption));
         records.extend(self.mixed_topics.record().map(R::MixedTopics));
         records.extend(self.ordered_topics.record().map(R::OrderedTopics));
         records.extend(self.sessions.counts_record().map(R::Counts));
@@ -163,6 +164,7 @@ impl GroupState {
                 self.pending_kicks.insert(ended, kick.since_ms);
             }
             R::Retained(record) => self.restore_retained(record, apart)?,
+            R::Adoption(record) => self.adoption.restore(&record),
             R::MixedTopics(record) => self.mixed_topics = record.into(),
             R::OrderedTopics(record) => self.ordered_topics = record.into(),
             R::RetainedKeys(record) => self.retained_keys.restore(record),

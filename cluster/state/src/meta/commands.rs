@@ -6,6 +6,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_sinks::{Change, Sink};
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::TopicName;
+use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Found, MetaCommand, Restore, restore};
 use prost::Message;
@@ -53,7 +54,10 @@ fn required_level(command: &Command) -> FeatureLevel {
             ..
         }) => FeatureLevel::SINKS,
         Command::Restore(_) => FeatureLevel::BACKUPS,
-        Command::ChangeDeviceTopics(_) => FeatureLevel::DEVICE_TOPICS,
+        Command::ChangeDeviceTopics(change) => match change.step() {
+            Step::ProposeMove | Step::Drop => FeatureLevel::PATTERN_MOVES,
+            _ => FeatureLevel::DEVICE_TOPICS,
+        },
         Command::AddBan(add) if add.since_ms > 0 || add.until_ms > 0 => FeatureLevel::DATED_BANS,
         Command::AddBan(_) | Command::RemoveBan(_) => FeatureLevel::BANS,
         Command::SetZone(_) | Command::SetUnfitGroups(_) | Command::Reshape(_) => {

@@ -28,20 +28,26 @@ impl MixedTopics {
         let shown = former
             .filter(|former| is_own(former))
             .map(|former| former.is_ordered() || (former.qos() == 0) != (message.qos == 0));
-        let (same_way, other_way) = if message.qos == 0 {
-            (&mut self.deleted_at_qos0, &self.deleted_reliably)
-        } else {
-            (&mut self.deleted_reliably, &self.deleted_at_qos0)
-        };
-        let (client, topic) = (&message.publisher, &message.topic);
-        let is_mixed = shown.unwrap_or_else(|| {
-            other_way.contains(client, topic) || self.mixed.contains(client, topic)
-        });
+        let is_mixed = shown.unwrap_or_else(|| self.is_recorded_as_mixed(message));
         if message.payload.is_empty() {
-            let pairs = if is_mixed { &mut self.mixed } else { same_way };
-            pairs.insert(client, topic);
+            let pairs = match (is_mixed, message.qos) {
+                (true, _) => &mut self.mixed,
+                (false, 0) => &mut self.deleted_at_qos0,
+                (false, _) => &mut self.deleted_reliably,
+            };
+            pairs.insert(&message.publisher, &message.topic);
         }
         is_mixed
+    }
+
+    /// Tells whether a message must be ordered if its topic has no message of its client.
+    pub fn is_recorded_as_mixed(&self, message: &RetainedMessage) -> bool {
+        let other_way = match message.qos {
+            0 => &self.deleted_reliably,
+            _ => &self.deleted_at_qos0,
+        };
+        let (client, topic) = (&message.publisher, &message.topic);
+        other_way.contains(client, topic) || self.mixed.contains(client, topic)
     }
 
     /// Tells whether the last retained message of a client on a topic was ordered. `stored` is the topic's message.

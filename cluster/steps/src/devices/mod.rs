@@ -2,6 +2,7 @@
 
 pub mod branches;
 mod ends;
+pub mod leftovers;
 mod pages;
 mod suggestions;
 #[cfg(test)]

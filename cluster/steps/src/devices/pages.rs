@@ -100,7 +100,7 @@ impl Page {
         }
     }
 
-    fn truncate(&mut self, count: usize) {
+    pub(super) fn truncate(&mut self, count: usize) {
         if self.found.len() > count {
             self.found.truncate(count.max(1));
             let last = self.found.last().map(|one| one.retained.topic());

@@ -11,6 +11,7 @@ mod broker;
 mod changing;
 mod founding;
 mod jobs;
+mod moves;
 mod node;
 mod oracle;
 mod world;

@@ -46,6 +46,7 @@ pub(crate) fn refusal(title: &str, error: &Error) -> Response {
         Error::NotServing | Error::Group { .. } => StatusCode::SERVICE_UNAVAILABLE,
         Error::Level(_)
         | Error::Unfinished
+        | Error::Moving
         | Error::NotEmpty { .. }
         | Error::Ban(_)
         | Error::Users(_)

@@ -5,8 +5,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotte_api::page::Page;
-use flotte_api::retained::DeviceTopic;
-use flotte_cluster::handle::AddPatternError;
+use flotte_api::retained::{DeviceTopic, NewDeviceTopic, PatternState};
+use flotte_cluster::handle::{AddPatternError, Cluster};
+use flotte_cluster::level::FeatureLevel;
 use flotte_mqtt::topic::DevicePattern;
 use tracing::info;
 
@@ -15,18 +16,27 @@ use crate::erased;
 use crate::problem::problem;
 
 pub(crate) async fn list(State(context): State<Context>) -> Response {
-    let declared = context.shared.cluster().device_topics();
-    let items = declared
-        .topics()
-        .patterns()
-        .iter()
-        .map(|pattern| DeviceTopic {
-            pattern: pattern.to_string(),
-        });
+    let items = states(context.shared.cluster()).await;
+    Json(Page::of_one_node(items, None)).into_response()
+}
+
+pub(crate) async fn suggest(State(context): State<Context>) -> Response {
+    let cluster = context.shared.cluster().clone();
+    let patterns = erased::spawn_blocking(move || cluster.suggest_device_topics()).await;
+    let allowed = patterns
+        .into_iter()
+        .flatten()
+        .filter(|one| context.shared.config.check_device_pattern(one).is_ok());
+    let items = allowed.map(|one| NewDeviceTopic {
+        pattern: one.to_string(),
+    });
     Json(Page::of_one_node(items.collect(), None)).into_response()
 }
 
-pub(crate) async fn add(State(context): State<Context>, Json(new): Json<DeviceTopic>) -> Response {
+pub(crate) async fn add(
+    State(context): State<Context>,
+    Json(new): Json<NewDeviceTopic>,
+) -> Response {
     let pattern = match DevicePattern::parse(&new.pattern) {
         Ok(pattern) => pattern,
         Err(why) => return problem(StatusCode::BAD_REQUEST, "Invalid pattern", &why.to_string()),
@@ -41,17 +51,56 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<DeviceTo
         return problem(StatusCode::SERVICE_UNAVAILABLE, "Not added", detail);
     }
     // The steps go on if the caller leaves.
-    let added = erased::spawn(async move { cluster.add_device_topic(pattern).await });
+    let added = erased::spawn(async move { add_or_move(&cluster, pattern).await });
     match added.await {
-        Ok(Ok(true)) => {
-            info!(pattern = new.pattern, "added a pattern of device topics");
-            (StatusCode::CREATED, Json(new)).into_response()
-        }
-        Ok(Ok(false)) => Json(new).into_response(),
+        Ok(Ok((status, item))) => (status, Json(item)).into_response(),
         Ok(Err(AddPatternError::Conflict(why))) => problem(StatusCode::CONFLICT, "Not added", &why),
         Ok(Err(AddPatternError::Unconfirmed(_))) | Err(_) => {
             let detail = "the cluster did not confirm the pattern in time, and may have added it: repeat the request";
             problem(StatusCode::GATEWAY_TIMEOUT, "Not confirmed", detail)
         }
     }
+}
+
+async fn add_or_move(
+    cluster: &Cluster,
+    pattern: DevicePattern,
+) -> Result<(StatusCode, DeviceTopic), AddPatternError> {
+    let active = DeviceTopic {
+        pattern: pattern.to_string(),
+        state: PatternState::Active,
+        left: 0,
+    };
+    match cluster.add_device_topic(pattern.clone()).await {
+        Ok(true) => {
+            info!(pattern = active.pattern, "added a pattern of device topics");
+            Ok((StatusCode::CREATED, active))
+        }
+        Ok(false) => Ok((StatusCode::OK, active)),
+        // A move is refused for the same reasons, except for retained messages.
+        Err(AddPatternError::Conflict(_))
+            if cluster.feature_level() >= FeatureLevel::PATTERN_MOVES =>
+        {
+            cluster.move_to_device_topic(&pattern).await?;
+            let item = states(cluster)
+                .await
+                .into_iter()
+                .find(|one| one.pattern == active.pattern);
+            Ok((StatusCode::ACCEPTED, item.unwrap_or(active)))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn states(cluster: &Cluster) -> Vec<DeviceTopic> {
+    let cluster = cluster.clone();
+    let states = erased::spawn_blocking(move || cluster.pattern_states()).await;
+    let items = states.into_iter().flatten().map(|one| DeviceTopic {
+        pattern: one.pattern.to_string(),
+        state: one
+            .left
+            .map_or(PatternState::Active, |_| PatternState::Adding),
+        left: one.left.unwrap_or(0),
+    });
+    items.collect()
 }

@@ -16,7 +16,8 @@ use flotte_api::page::{Page, PageQuery};
 use flotte_api::publish::{Publish, Published};
 use flotte_api::recovery::{Plan, Recover};
 use flotte_api::retained::{
-    DeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery, TopicQuery,
+    DeviceTopic, NewDeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery,
+    TopicQuery,
 };
 use flotte_api::sessions::{PurgeQuery, Session, SessionsQuery};
 use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest, SkipQuery, Skipping};
@@ -248,10 +249,17 @@ fn device_topics(api: &mut Document) {
     api.add("GET /device-topics", "listDeviceTopics", "The patterns")
         .ok::<Page<DeviceTopic>>();
     api.add("POST /device-topics", "addDeviceTopic", "Add a pattern")
-        .body::<DeviceTopic>()
+        .body::<NewDeviceTopic>()
         .answer::<DeviceTopic>(200, "The cluster had the pattern")
         .answer::<DeviceTopic>(201, "All nodes use the pattern")
+        .answer::<DeviceTopic>(202, "Its retained messages are moving")
         .errors(&[409, 503, 504]);
+    api.add(
+        "GET /device-topics/suggestions",
+        "suggestDeviceTopics",
+        "Patterns that many topics fit",
+    )
+    .ok::<Page<NewDeviceTopic>>();
 }
 
 fn bans(api: &mut Document) {

@@ -24,16 +24,31 @@ pub fn device_version(index: u64) -> u64 {
     index | IN_GROUP
 }
 
-/// The inverse of [`device_version`].
+/// Tells whether a version names an index of a session group. A moved or restored message has a meta index.
+pub fn is_device_version(version: u64) -> bool {
+    version & IN_GROUP != 0
+}
+
+/// The inverse of [`device_version`]. It is 0 for a meta index.
 pub fn index_of_version(version: u64) -> u64 {
-    version & !IN_GROUP
+    if is_device_version(version) {
+        version & !IN_GROUP
+    } else {
+        0
+    }
 }
 
 /// Tells whether a will of `client` that was held back yields to the message of its device topic. Meta indexes cannot tell: they
-/// stand still while only devices publish. So the state time of the meta group decides.
-pub fn device_will_yields(stored: &Retained, client: &[u8], ended_ms: u64) -> bool {
+/// stand still while only devices publish. So the state time of the meta group decides. A connection that ended before the first
+/// pattern has no time, so a moved message is compared by its meta index.
+pub fn device_will_yields(
+    stored: &Retained,
+    client: &[u8],
+    ended_index: u64,
+    ended_ms: u64,
+) -> bool {
     let is_of_another = stored.publisher() != client && !stored.is_held_will();
-    is_of_another && stored.time_ms() > ended_ms
+    is_of_another && stored.time_ms() > ended_ms && (ended_ms > 0 || stored.index() > ended_index)
 }
 
 impl GroupState {
@@ -64,6 +79,9 @@ impl GroupState {
 
     /// Returns `None` if the message is late, or its parts are gone.
     fn try_retain(&mut self, from: NodeId, mut command: DeviceRetain) -> Option<Outcome> {
+        if let Some(adopt) = command.adopt.take() {
+            self.adopt(from, adopt);
+        }
         let mut retain = command.retain.take()?;
         let mut message = retain.message.take()?;
         (message.properties, message.payload) =
@@ -80,15 +98,18 @@ impl GroupState {
             return None;
         }
         message.held_will = retain.ended_index > 0;
-        let yields = |stored| device_will_yields(stored, &message.publisher, retain.ended_ms);
+        let ended_index =
+            retain.ended_index * u64::from(self.sessions.level >= FeatureLevel::PATTERN_MOVES);
+        let yields =
+            |stored| device_will_yields(stored, &message.publisher, ended_index, retain.ended_ms);
         // The key stays unused. Otherwise a repeat could count as stored.
         if message.held_will && self.retained.tree().get(&topic).is_some_and(yields) {
             return None;
         }
+        let former = self.retained.tree().get(&topic);
         let is_mixed = self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
-            && self
-                .mixed_topics
-                .handle_retain(&message, self.retained.tree().get(&topic));
+            && self.mixed_topics.handle_retain(&message, former)
+            || command.was_mixed && former.is_none_or(|one| one.publisher() != message.publisher);
         message.ordered = is_mixed;
         // A will gets no `OrderTopic`.
         if is_mixed && retain.outbox_key.is_some() {

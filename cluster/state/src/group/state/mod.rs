@@ -9,6 +9,7 @@
 //! ```
 //! See `wills` for the handling of wills. A command with an old epoch can still affect wills, but not the current connection.
 
+mod adoption;
 mod assembling;
 mod capturing;
 mod closing;
@@ -28,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub use devices::{device_version, device_will_yields, index_of_version};
+pub use devices::{device_version, device_will_yields, index_of_version, is_device_version};
 use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::session_command::Command;
@@ -112,6 +113,7 @@ pub struct GroupState {
     pub(super) retained: RetainedSet,
     /// Deduplication keys of the outbox messages that were retained.
     pub(super) retained_keys: OutboxKeys,
+    pub(super) adoption: adoption::Adoption,
     pub(super) mixed_topics: MixedTopics,
     pub(super) ordered_topics: OrderedTopics,
     /// Publishers whose previous connections may still have messages in flight.
@@ -242,6 +244,7 @@ impl GroupState {
             Command::Subscribe(subscribe) => return encoded(&self.subscribe(&subscribe, effects)),
             Command::DeviceSubscribe(own) => return encoded(&self.subscribe_device(own, effects)),
             Command::DeviceRetain(retain) => return encoded(&self.retain(from.node, retain)),
+            Command::Adopt(adopt) => return encoded(&self.adopt(from.node, adopt)),
             Command::Settle(settle) => return self.settle(&settle, effects).encode_to_vec().into(),
             Command::StorePublish(store) => return encoded(&self.store_publish(from.node, store)),
             Command::RefusePublish(refuse) => return self.refuse(&refuse).encode_to_vec().into(),

@@ -1,12 +1,19 @@
-//! The patterns of device topics, and the steps that add one. No retained message of the meta group ever fits a declared pattern,
-//! so no message has to move.
+//! The patterns of device topics, and the steps that add one. After PROPOSE, no retained message of the meta group fits the
+//! declared pattern. After PROPOSE_MOVE, such messages are [`leftovers`], and the pattern becomes active once they have moved.
 //!
 //! ```text
 //!          PROPOSE                 DECLARE               ACTIVATE
 //!  (none) ---------> proposed -----------------> declared -----------> active
-//!     ^                 |    no message was found         barrier passed
-//!     +-- WITHDRAW, or a Retain that fits
+//!     ^                 |    no message was found         barrier passed  ^
+//!     +-- WITHDRAW, or a Retain that fits                                 |
+//!                                                                         |
+//!        PROPOSE_MOVE              DECLARE               ACTIVATE         |
+//!  (none) ---------> proposed -----------------> moving ------------------+
+//!                            barrier passed      |    ^   no leftover remains
+//!                                                +DROP+
 //! ```
+
+mod leftovers;
 
 use std::sync::Arc;
 
@@ -15,7 +22,9 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics, TopicFilter};
 use flotte_proto::change_device_topics::Step;
-use flotte_proto::{ChangeDeviceTopics, DeviceOwner, DeviceTopicsRecord, RefusedReply};
+use flotte_proto::{
+    ChangeDeviceTopics, DeviceOwner, DeviceTopicsRecord, PatternMove, RefusedReply,
+};
 use prost::Message;
 
 use super::state::{Effects, MetaState};
@@ -89,6 +98,9 @@ pub struct DevicePatterns {
     active: Arc<DeviceGroups>,
     /// With the index of its PROPOSE.
     proposed: Option<(DevicePattern, u64)>,
+    /// The proposal came from PROPOSE_MOVE.
+    proposes_move: bool,
+    last_move: Option<PatternMove>,
 }
 
 impl DevicePatterns {
@@ -108,6 +120,28 @@ impl DevicePatterns {
         self.declared.topics.patterns()[active..].last()
     }
 
+    /// The pattern whose move has yet to begin, with the index of its proposal.
+    pub fn proposed_move(&self) -> Option<&(DevicePattern, u64)> {
+        self.proposed.as_ref().filter(|_| self.proposes_move)
+    }
+
+    /// The pattern whose retained messages are moving, with the number of the move.
+    pub fn moving(&self) -> Option<(&DevicePattern, u64)> {
+        let (last, pattern) = (self.last_move.as_ref()?, self.inactive()?);
+        (pattern.as_str() == last.pattern).then_some((pattern, last.number))
+    }
+
+    /// The pattern of [`DevicePatterns::proposed_move`] or [`DevicePatterns::moving`].
+    pub fn adding(&self) -> Option<&DevicePattern> {
+        let proposed = self.proposed_move().map(|(pattern, _)| pattern);
+        proposed.or(self.moving().map(|(pattern, _)| pattern))
+    }
+
+    /// Rises whenever a move begins or drops leftovers. An earlier index of a session group may lack these messages.
+    pub fn changed_index(&self) -> u64 {
+        self.last_move.as_ref().map_or(0, |last| last.changed_index)
+    }
+
     /// Tells whether a topic may be about to become a device topic.
     pub fn is_proposed(&self, topic: &str) -> bool {
         let proposed = self.proposed.as_ref();
@@ -116,7 +150,7 @@ impl DevicePatterns {
 
     /// Tells whether the meta group may retain a message on this topic. If so, no pattern that would hide it stays proposed.
     pub(super) fn admit(&mut self, topic: &str) -> bool {
-        if self.is_proposed(topic) {
+        if self.is_proposed(topic) && !self.proposes_move {
             self.proposed = None;
         }
         self.declared.owner_of(topic).is_none()
@@ -140,6 +174,8 @@ impl DevicePatterns {
             active: self.active.topics.patterns().len() as u32,
             proposed: proposed.map_or(String::new(), |(pattern, _)| pattern.to_string()),
             proposed_index: proposed.map_or(0, |(_, index)| *index),
+            proposes_move: self.proposed_move().is_some(),
+            last_move: self.last_move.clone(),
         })
     }
 
@@ -152,6 +188,7 @@ impl DevicePatterns {
         self.set(declared, record.active as usize, groups);
         let proposed = DevicePattern::parse(&record.proposed).ok();
         self.proposed = proposed.map(|pattern| (pattern, record.proposed_index));
+        (self.proposes_move, self.last_move) = (record.proposes_move, record.last_move.clone());
         Ok(())
     }
 }
@@ -188,6 +225,11 @@ impl MetaState {
         effects: &mut Effects,
     ) -> Result<(), String> {
         let (is_restoring, groups) = (self.is_restoring(), self.settings.session_groups);
+        let busy = |other: &DevicePattern| {
+            format!(
+                "the pattern `{other}` is still being added: wait until `flotte ctl device-topics` shows it as active"
+            )
+        };
         let devices = &mut self.devices;
         let mut declared = devices.declared.topics.clone();
         let active = devices.active.topics.patterns().len();
@@ -197,14 +239,27 @@ impl MetaState {
         match change.step() {
             Step::None => {}
             Step::Withdraw => drop(devices.proposed.take_if(is_meant)),
+            Step::Drop => self.drop_leftovers(&change.topics),
             // A restore chooses the group of each message by the patterns at its beginning.
-            Step::Propose | Step::Declare if is_restoring => {
+            Step::Propose | Step::ProposeMove | Step::Declare if is_restoring => {
                 return Err("a restore is unfinished".into());
             }
-            Step::Propose => {
-                let pattern = DevicePattern::parse(&change.pattern);
-                let pattern = pattern.and_then(|one| declared.check(&one).map(|()| one));
-                devices.proposed = Some((pattern.map_err(|why| why.to_string())?, self.index));
+            step @ (Step::Propose | Step::ProposeMove) => {
+                let moves = step == Step::ProposeMove;
+                let pattern =
+                    DevicePattern::parse(&change.pattern).map_err(|why| why.to_string())?;
+                let is_known =
+                    declared.patterns().contains(&pattern) || devices.adding() == Some(&pattern);
+                if moves && is_known {
+                    return Ok(());
+                }
+                declared.check(&pattern).map_err(|why| why.to_string())?;
+                if let Some(other) = devices.adding().or(devices.inactive().filter(|_| moves)) {
+                    return Err(busy(other));
+                }
+                (devices.proposed, devices.proposes_move) = (Some((pattern, self.index)), moves);
+                // This wakes the task that makes the move.
+                effects.membership |= moves;
             }
             Step::Declare => {
                 let (pattern, _) = devices.proposed.take_if(is_meant).ok_or(
@@ -212,6 +267,14 @@ impl MetaState {
                 )?;
                 declared.add(pattern).map_err(|why| why.to_string())?;
                 devices.set(declared, active, groups);
+                if std::mem::take(&mut devices.proposes_move) {
+                    devices.last_move = Some(PatternMove {
+                        pattern: change.pattern.clone(),
+                        number: self.index,
+                        began_ms: self.time_ms,
+                        changed_index: self.index,
+                    });
+                }
                 // Cached matches lack the groups of the owners.
                 effects.all_routes = true;
                 // This wakes the tasks that rest while a cluster has no patterns.
@@ -221,6 +284,13 @@ impl MetaState {
                 let mut all = declared.patterns().iter();
                 let at = all.position(|pattern| pattern.as_str() == change.pattern);
                 let at = at.ok_or("the pattern is not declared")?;
+                // Only the node that has dropped the last leftover names the move.
+                if let Some((moving, number)) = devices.moving()
+                    && moving.as_str() == change.pattern
+                    && number != change.proposed_index
+                {
+                    return Err(busy(moving));
+                }
                 devices.set(declared, active.max(at + 1), groups);
             }
         }

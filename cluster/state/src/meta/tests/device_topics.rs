@@ -1,9 +1,9 @@
 //! Tests of the steps that add a pattern of device topics.
 
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::ChangeDeviceTopics;
 use flotte_proto::change_device_topics::Step;
-use retain_reply::Result::{Moved, Stored};
+use flotte_proto::{ChangeDeviceTopics, Origin};
+use retain_reply::Result::{Moved, Overtaken, Stored};
 
 use super::*;
 
@@ -15,6 +15,7 @@ fn step(rig: &mut Rig, step: Step, pattern: &str, proposed_index: u64) -> String
         step: step.into(),
         pattern: pattern.into(),
         proposed_index,
+        topics: Vec::new(),
     });
     let sequence = rig.sequences.get_mut(&node(1, 1)).unwrap();
     (*sequence, rig.index) = (*sequence + 1, rig.index + 1);
@@ -27,7 +28,7 @@ fn step(rig: &mut Rig, step: Step, pattern: &str, proposed_index: u64) -> String
     };
     let entry = GroupEntry {
         batches: vec![batch],
-        feature_level: FeatureLevel::DEVICE_TOPICS.number(),
+        feature_level: FeatureLevel::PATTERN_MOVES.number(),
         ..GroupEntry::default()
     };
     let reply = rig.state.apply(
@@ -85,6 +86,66 @@ fn a_declared_pattern_keeps_its_messages_out_of_the_meta_group() {
     assert!(!leads(&rig) && rig.state.device_patterns().inactive().is_some());
     assert_eq!(step(&mut rig, Step::Activate, PATTERN, 0), "");
     assert!(leads(&rig) && rig.state.device_patterns().inactive().is_none());
+}
+
+/// Returns the number of the move.
+fn begin_move(rig: &mut Rig) -> u64 {
+    assert_eq!(step(rig, Step::ProposeMove, PATTERN, 0), "");
+    let proposed = rig.index;
+    assert_eq!(rig.retain("d/last", "x"), Stored);
+    assert_eq!(step(rig, Step::Declare, PATTERN, proposed), "");
+    rig.index
+}
+
+#[test]
+fn a_move_runs_alone_and_only_its_leader_ends_it() {
+    let mut rig = Rig::new();
+    let number = begin_move(&mut rig);
+    assert_eq!(rig.retain("d/last", ""), Moved);
+    assert_eq!(rig.state.leftover("d/last").map(|(_, of)| of), Some(number));
+    assert_eq!(step(&mut rig, Step::ProposeMove, PATTERN, 0), "");
+    for (one, pattern) in [
+        (Step::Propose, "e/{client}"),
+        (Step::ProposeMove, "e/{client}"),
+        (Step::Activate, PATTERN),
+    ] {
+        assert!(step(&mut rig, one, pattern, 0).contains("`d/{client}` is still being added"));
+    }
+    assert_eq!(step(&mut rig, Step::Activate, PATTERN, number), "");
+    assert_eq!(step(&mut rig, Step::ProposeMove, "e/{client}", 0), "");
+}
+
+#[test]
+fn fences_and_keys_from_before_a_move_still_count() {
+    let mut rig = Rig::new();
+    let of = |epoch, key: Option<u64>| Retain {
+        message: Some(message("d/1", "x")),
+        origin: Some(Origin {
+            epoch,
+            overtakes: epoch == 2,
+            ..Origin::default()
+        }),
+        outbox_key: key.map(|key| OutboxKey {
+            group: 1,
+            key,
+            floor: 0,
+        }),
+        ..Retain::default()
+    };
+    assert_eq!(rig.retain_with("d/1", "x", of(2, Some(7))), Stored);
+    begin_move(&mut rig);
+    let outcomes = [
+        (of(1, None), 100),
+        (of(1, None), 70_000),
+        (of(2, Some(7)), 70_000),
+        (of(2, Some(8)), 100),
+    ];
+    let outcomes = outcomes.map(|(retain, now_ms)| {
+        rig.state
+            .outcome_before_move(&retain, now_ms)
+            .map(|(_, outcome)| outcome)
+    });
+    assert_eq!(outcomes, [Some(Overtaken), None, Some(Stored), None]);
 }
 
 #[test]

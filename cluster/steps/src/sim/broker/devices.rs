@@ -69,6 +69,7 @@ impl Process {
             step: step.into(),
             pattern: PATTERN.into(),
             proposed_index,
+            topics: Vec::new(),
         });
         self.ask_meta(
             ctx,

@@ -176,6 +176,7 @@ impl Oracle {
                 | Session::Subscribe(_)
                 | Session::DeviceSubscribe(_)
                 | Session::DeviceRetain(_)
+                | Session::Adopt(_)
                 | Session::Settle(_)
                 | Session::StorePublish(_)
                 | Session::RefusePublish(_)

@@ -3,8 +3,8 @@
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result::{Overtaken, Quota, Stored, Unmatched};
 use flotte_proto::{
-    DeviceRetain, DeviceSubscribe, DropExpired, Origin, OutboxKey, Replay, Retain, RetainReply,
-    RetainedMessage, RetainedUsage, retain_reply,
+    Adopt, DeviceRetain, DeviceSubscribe, DropExpired, Leftover, Origin, OutboxKey, Replay, Retain,
+    RetainReply, RetainedMessage, RetainedUsage, retain_reply,
 };
 
 use super::*;
@@ -94,6 +94,63 @@ fn a_held_will_yields_only_to_a_later_message_of_another_client() {
             rig.retained_payload() == Some(&b"online"[..]),
             outcome == Overtaken
         );
+    }
+}
+
+/// The leftover of `a/b`, from meta index 50.
+fn leftover(payload: &'static str, number: u64, left_ms: Option<u64>) -> Adopt {
+    Adopt {
+        number,
+        leftovers: vec![Leftover {
+            message: retained("a/b", payload, "other").message,
+            index: 50,
+            time_ms: 10 * number,
+            left_ms,
+        }],
+        ..Adopt::default()
+    }
+}
+
+#[test]
+fn a_leftover_is_taken_once_in_each_move() {
+    for in_order in [false, true] {
+        let mut rig = Rig::default();
+        let adopt = |number| {
+            Command::Adopt(Adopt {
+                in_order,
+                ..leftover("old", number, Some(900_000))
+            })
+        };
+        rig.run(A, adopt(7));
+        let stored = rig.state.retained().tree().iter().next().unwrap();
+        assert_eq!(
+            (stored.index(), stored.left_ms(rig.state.time_ms())),
+            (50, Some(900_000))
+        );
+        rig.retain_at(75, retained("a/b", "", "p"));
+        for number in [7, 6] {
+            rig.run(A, adopt(number));
+            assert_eq!(rig.retained_payload(), None);
+        }
+        // A recovery has forgotten the pattern, and it is added again.
+        rig.retain_at(75, retained("a/b", "hidden", "p"));
+        rig.run(A, adopt(8));
+        assert_eq!(rig.retained_payload(), Some(&b"old"[..]));
+    }
+}
+
+#[test]
+fn a_will_from_before_the_first_pattern_yields_only_to_a_later_leftover() {
+    for (ended_index, outcome) in [(49, Overtaken), (50, Unmatched)] {
+        let will = Retain {
+            ended_index,
+            ..retained("a/b", "offline", "p")
+        };
+        let rest = DeviceRetain {
+            adopt: Some(leftover("online", 7, None)),
+            ..DeviceRetain::default()
+        };
+        assert_eq!(Rig::default().retain_as(will, rest), outcome);
     }
 }
 
