@@ -167,15 +167,15 @@ impl Fleet {
                 )
                 .await;
             }
+            abandon(node.mqtt(), "worker", "$share/workers/jobs").await;
+            for (id, filter) in FORGOTTEN.into_iter().zip(["#", "readings/#", "readings/+"]) {
+                abandon(node.mqtt(), id, filter).await;
+            }
             let mut gateway = publisher(node.mqtt()).await;
             for id in &devices {
                 gateway
                     .publish(publish(format!("status/{id}")).qos1(1).retain().payload(id))
                     .await;
-            }
-            abandon(node.mqtt(), "worker", "$share/workers/jobs").await;
-            for (id, filter) in FORGOTTEN.into_iter().zip(["#", "readings/#", "readings/+"]) {
-                abandon(node.mqtt(), id, filter).await;
             }
         });
         Self {
