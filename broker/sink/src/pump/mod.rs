@@ -339,10 +339,14 @@ impl<'a> Pump<'a> {
         if let Err(failure) = &result
             && batch.numbers(Progress::Waiting).len().max(failed.len()) == count
         {
+            let mut answer = failure.answer;
             if all[0] == self.next {
                 (self.why, self.is_of_place) = (failure.why.clone(), failure.is_of_place);
+            } else if failure.is_of_place {
+                // A witness for a closed place gives no evidence, so the next one must get its turn.
+                answer = Answer::Failed;
             }
-            return Ok(self.tell(&all, batch.times_ms(|_| true), began..ended, failure.answer));
+            return Ok(self.tell(&all, batch.times_ms(|_| true), began..ended, answer));
         }
         // The attempt has had several requests, or none has failed. Only the items of the one that has failed are under suspicion.
         let has_first = batch.items[0].progress == Progress::Stored;

@@ -137,7 +137,7 @@ pub(crate) fn of(settings: &SinkSettings, timeout: Duration) -> Result<Arc<dyn T
         match (&settings.http, &settings.postgres, &settings.kafka) {
             (Some(one), None, None) => Arc::new(http::Service::new(one)?),
             (None, Some(one), None) => Arc::new(postgres::Database::new(one)?),
-            (None, None, Some(one)) => Arc::new(kafka::Kafka::new(one, settings, timeout)?),
+            (None, None, Some(one)) => Arc::new(kafka::Kafka::new(one, timeout)?),
             _ => {
                 return Err(
                     "a sink needs exactly one target: `http`, `postgres` or `kafka`".into(),

@@ -12,7 +12,7 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_api::sinks::{KafkaSasl, KafkaTarget, SinkSettings};
+use flotte_api::sinks::{KafkaSasl, KafkaTarget};
 use kafka_protocol::ResponseError;
 use link::{Access, Link, Login};
 use parking_lot::Mutex;
@@ -43,8 +43,6 @@ const GRACE_TIMEOUTS: u32 = 2;
 pub(super) struct Kafka {
     settings: KafkaTarget,
     timeout: Duration,
-    batch_max_messages: usize,
-    batch_max_bytes: usize,
     topic_template: Option<Template>,
     key_template: Option<Template>,
     rotation: Rotation,
@@ -57,11 +55,7 @@ pub(super) struct Kafka {
 }
 
 impl Kafka {
-    pub fn new(
-        settings: &KafkaTarget,
-        sink: &SinkSettings,
-        timeout: Duration,
-    ) -> Result<Self, String> {
+    pub fn new(settings: &KafkaTarget, timeout: Duration) -> Result<Self, String> {
         let is_address = |text: &String| link::split(text).is_some();
         if settings.brokers.is_empty() || !settings.brokers.iter().all(is_address) {
             return Err("`kafka.brokers`: use a list of HOST:PORT".into());
@@ -79,8 +73,6 @@ impl Kafka {
         Ok(Self {
             settings: settings.clone(),
             timeout,
-            batch_max_messages: sink.batch_max_messages as usize,
-            batch_max_bytes: sink.batch_max_bytes as usize,
             topic_template,
             key_template,
             rotation: Rotation::default(),

@@ -173,22 +173,7 @@ impl Producer {
         for topic in BTreeSet::from_iter(missed.map(|at| self.kafka.topic_of(&items[*at]))) {
             self.kafka.topics.forget_leaders(topic);
         }
-        self.note_blocking(items, &misses);
         Ok(misses)
-    }
-
-    /// The records of closed topics hold up their lane once they fill a batch. Half of one counts, because records differ in size.
-    fn note_blocking(&self, items: &[Item], misses: &[Miss]) {
-        let kafka = &self.kafka;
-        let closed = misses.iter().filter(|miss| miss.failure.is_of_place);
-        let closed = Vec::from_iter(closed.flat_map(|miss| &miss.items).map(|at| &items[*at]));
-        let bytes: usize = closed.iter().map(|item| records::bytes_of(item)).sum();
-        if closed.len() * 2 >= kafka.batch_max_messages
-            || bytes * 2 >= kafka.batch_max_bytes.min(ROUND_BYTES_MAX)
-        {
-            let topics = BTreeSet::from_iter(closed.iter().map(|item| kafka.topic_of(item)));
-            (topics.iter()).for_each(|topic| kafka.topics.handle_blocking(topic));
-        }
     }
 
     /// Takes out the requests whose broker has lost all their partitions. A frozen broker would not say so itself.

@@ -3,11 +3,13 @@
 //!
 //! A missing or forbidden topic is *closed*. Its records wait for a *grace*, and may hold up their lane meanwhile. So that wait is bounded:
 //!
-//! 1. A topic that is found just after a grace has run out *follows* that one. Its grace is short if it holds up a lane.
+//! 1. A topic that has never taken records, and is found just after a grace has run out, *follows* that one. Its grace is short, and
+//!    the evidence against that one counts for it. Any other topic needs evidence from after its own closing.
 //! 2. An operator may open topics one by one. So a grace begins again when another topic opens after a long time, but only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,8 +21,10 @@ use crate::course::Answer;
 const LEADERS_FOR: Duration = Duration::from_secs(60);
 /// A change that closes all topics reaches all brokers within this time.
 const CLOSE_TOGETHER: Duration = Duration::from_secs(1);
-/// A template may name any number of topics. More than these are asked for again.
-const TOPICS_MAX: usize = 10_000;
+/// A template may name any number of topics. From this many on, those that no longer matter are forgotten.
+const TOPICS_KEPT: usize = 10_000;
+/// A lane repeats its records far more often. So no record waits for a closed topic that nobody has asked for in this time.
+const ASKED_WITHIN: Duration = Duration::from_secs(60);
 /// A closed topic follows a grace that has run out within this time. A client may name a new one in each message.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(10);
 /// The brokers make a topic by themselves within this time.
@@ -31,7 +35,10 @@ pub(super) type Leaders = Arc<[Option<Arc<str>>]>;
 
 #[derive(Default)]
 pub(super) struct Topics {
+    /// Kafka bounds those that have taken records, and the claims of the lanes bound those that wait.
     all: Mutex<BTreeMap<String, Known>>,
+    /// How many have remained after the last clean-up.
+    remained: AtomicUsize,
     events: Mutex<Events>,
 }
 
@@ -47,14 +54,22 @@ struct Events {
 struct Known {
     leaders: Option<(Leaders, Instant)>,
     closed: Option<Closed>,
+    has_stored: bool,
+}
+
+impl Known {
+    fn matters(&self) -> bool {
+        let waits =
+            |closed: &Closed| !closed.has_expired && closed.asked_at.elapsed() < ASKED_WITHIN;
+        self.has_stored || self.closed.as_ref().is_some_and(waits)
+    }
 }
 
 struct Closed {
     since: Instant,
     /// The end of its grace.
     until: Instant,
-    /// Since when the topic that it follows was closed.
-    follows: Option<Instant>,
+    asked_at: Instant,
     is_renewed: bool,
     has_expired: bool,
 }
@@ -83,7 +98,10 @@ impl Topics {
     pub fn handle_stored(&self, topic: &str, grace: Duration) {
         let now = Instant::now();
         self.events.lock().stored_at = Some(now);
-        let closed = self.with(topic, |known| known.closed.take());
+        let closed = self.with(topic, |known| {
+            known.has_stored = true;
+            known.closed.take()
+        });
         if closed.is_some_and(|one| now > one.since + grace / 4) {
             let mut all = self.all.lock();
             let others = all.values_mut().filter_map(|known| known.closed.as_mut());
@@ -98,13 +116,15 @@ impl Topics {
         let (mut events, now) = (self.events.lock(), Instant::now());
         let followed = events.expired.filter(|(_, at)| now < *at + FOLLOWS_WITHIN);
         self.with(topic, |known| {
+            let followed = followed.filter(|_| !known.has_stored);
             let closed = known.closed.get_or_insert(Closed {
-                since: now,
-                until: now + grace,
-                follows: followed.map(|(since, _)| since),
+                since: followed.map_or(now, |(since, _)| since),
+                until: now + followed.map_or(grace, |_| MADE_WITHIN.min(grace)),
+                asked_at: now,
                 is_renewed: false,
                 has_expired: false,
             });
+            closed.asked_at = now;
             if now < closed.until {
                 return Answer::Away;
             }
@@ -118,22 +138,11 @@ impl Topics {
         })
     }
 
-    /// The records of closed topics fill a batch, so no others pass. Call it for each of these topics.
-    pub fn handle_blocking(&self, topic: &str) {
-        self.with(topic, |known| {
-            if let Some(closed) = &mut known.closed
-                && let Some(since) = closed.follows.take()
-            {
-                closed.until = closed.until.min(closed.since + MADE_WITHIN);
-                closed.since = since;
-            }
-        });
-    }
-
     fn with<T>(&self, topic: &str, change: impl FnOnce(&mut Known) -> T) -> T {
         let mut all = self.all.lock();
-        if all.len() > TOPICS_MAX {
-            all.clear();
+        if all.len() > TOPICS_KEPT.max(2 * self.remained.load(Ordering::Relaxed)) {
+            all.retain(|_, known| known.matters());
+            self.remained.store(all.len(), Ordering::Relaxed);
         }
         change(all.entry(topic.to_owned()).or_default())
     }
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn closed_topics_that_block_a_lane_in_turn_share_one_grace() {
+    async fn stray_topics_in_turn_share_one_grace_but_no_good_topic_does() {
         let (topics, grace) = (Topics::default(), Duration::from_secs(60));
         assert_eq!(topics.handle_closed("first", grace), Answer::Away);
         tokio::time::sleep(grace).await;
@@ -190,17 +199,31 @@ mod tests {
         assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
         for next in ["a", "b", "c", "d", "e", "f"] {
             assert_eq!(topics.handle_closed(next, grace), Answer::Away);
-            topics.handle_blocking(next);
             tokio::time::sleep(MADE_WITHIN).await;
             assert_eq!(topics.handle_closed(next, grace), Answer::Unsendable);
-            assert_eq!(topics.handle_closed("harmless", grace), Answer::Away);
+            assert_eq!(topics.handle_closed("good", grace), Answer::Away);
         }
-        tokio::time::sleep(FOLLOWS_WITHIN).await;
-        assert_eq!(topics.handle_closed("first", grace), Answer::Unsendable);
-        assert_eq!(topics.handle_closed("good", grace), Answer::Away);
-        topics.handle_blocking("good");
+        tokio::time::sleep(grace).await;
+        assert_eq!(topics.handle_closed("good", grace), Answer::Failed);
+        assert_eq!(topics.handle_closed("new", grace), Answer::Away);
         tokio::time::sleep(grace / 2).await;
-        assert_eq!(topics.handle_closed("good", grace), Answer::Away);
+        assert_eq!(topics.handle_closed("new", grace), Answer::Away);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_topics_restart_no_grace_and_are_forgotten_afterwards() {
+        let (topics, grace) = (Topics::default(), Duration::from_secs(10));
+        let answers = |numbers: std::ops::Range<usize>, wanted| {
+            numbers.for_each(|number| {
+                assert_eq!(topics.handle_closed(&number.to_string(), grace), wanted)
+            });
+        };
+        answers(0..15_000, Answer::Away);
+        tokio::time::sleep(grace).await;
+        topics.handle_stored("good", grace);
+        answers(0..15_000, Answer::Unsendable);
+        answers(15_000..25_000, Answer::Away);
+        assert_eq!(topics.all.lock().len(), 10_001);
     }
 
     #[tokio::test(start_paused = true)]
