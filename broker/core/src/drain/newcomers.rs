@@ -40,12 +40,9 @@ struct Newcomers {
 }
 
 impl Newcomers {
-    /// At its first start, this node is new itself: it may be the leader when the rebalance is due.
     fn new(status: &Status) -> Self {
-        let ids = status.nodes.iter().map(|node| node.id);
-        let known = ids.filter(|id| *id != status.node_id || status.incarnation > 1);
         Self {
-            known: known.collect(),
+            known: status.nodes.iter().map(|node| node.id).collect(),
             calm_since: None,
         }
     }
@@ -133,9 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_that_leads_rebalances_for_itself() {
-        let mut first = status(4, 1);
+    fn the_founding_starts_none() {
+        let mut first = status(3, 1);
         first.incarnation = 1;
-        assert_eq!(rebalances(&mut Newcomers::new(&first), &first), 1);
+        assert_eq!(rebalances(&mut Newcomers::new(&first), &first), 0);
     }
 }

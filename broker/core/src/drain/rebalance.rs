@@ -96,11 +96,18 @@ fn send(shared: &Arc<Shared>, going: Vec<Arc<Session>>, to: Vec<NodeId>) {
     });
 }
 
-/// Picks the clients to move. Prefers MQTT 5.0 clients, because they can be referred to another node.
+/// Picks the clients to move. Prefers MQTT 5.0 clients, because they can be referred to another node. Old connections
+/// come first, so that a client is not moved again and again.
 fn pick_clients(mut sessions: Vec<Arc<Session>>, count: usize) -> Vec<Arc<Session>> {
     // Skip durable sessions that are not replicated: no other node has them.
     sessions.retain(|session| session.is_durable() || !session.outlives_connection());
-    sessions.sort_by_key(|session| session.output().lock().version() != Some(Version::V5));
+    sessions.sort_by_cached_key(|session| {
+        let connected_at_ms = session.client_info().map(|info| info.connected_at_ms);
+        (
+            session.output().lock().version() != Some(Version::V5),
+            connected_at_ms,
+        )
+    });
     sessions.truncate(count);
     sessions
 }
