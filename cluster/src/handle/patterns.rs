@@ -1,7 +1,7 @@
 //! Adds patterns of device topics, lists them, and suggests some.
 
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_steps::devices::suggest;
+use flotte_cluster_steps::devices::{sample, suggest};
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::{DevicePattern, TopicFilter};
 use flotte_proto::change_device_topics::Step;
@@ -132,7 +132,7 @@ impl Cluster {
     /// over all retained messages, so call it on a thread that may block.
     pub fn suggest_device_topics(&self) -> Vec<DevicePattern> {
         let retained = self.node.meta.read().retained().tree().clone();
-        let sample = retained.iter().step_by(retained.len() / SAMPLE + 1);
+        let sample = sample(retained.iter(), retained.len(), SAMPLE);
         let topics =
             Vec::from_iter(sample.map(|one| String::from_utf8_lossy(one.topic()).into_owned()));
         let filters = self.node.meta.read().routes().sample_durable(SAMPLE);

@@ -1876,34 +1876,25 @@ pub struct PatternMove {
     #[prost(uint64, tag = "4")]
     pub changed_index: u64,
 }
-/// A retained message of the meta group that fits a declared pattern.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Leftover {
-    #[prost(message, optional, tag = "1")]
-    pub message: ::core::option::Option<RetainedMessage>,
-    #[prost(uint64, tag = "2")]
-    pub index: u64,
-    #[prost(uint64, tag = "3")]
-    pub time_ms: u64,
-    /// The remaining lifetime; unset = never expires.
-    #[prost(uint64, optional, tag = "4")]
-    pub left_ms: ::core::option::Option<u64>,
-}
-/// Gives leftovers to the group of their owners. It takes each one once. The reply is a RetainReply: STORED, or OVERTAKEN if the parts
-/// are lost. From level 11 on.
+/// Gives leftovers, the retained messages of the meta group that fit a declared pattern, to the group of their owners. It takes each one
+/// once. The reply is a RetainReply: STORED, or OVERTAKEN if the parts are lost. From level 11 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Adopt {
     /// The number of the move.
     #[prost(uint64, tag = "1")]
     pub number: u64,
+    /// As in the meta group, and so in its state time.
     #[prost(message, repeated, tag = "2")]
-    pub leftovers: ::prost::alloc::vec::Vec<Leftover>,
+    pub leftovers: ::prost::alloc::vec::Vec<RetainedRecord>,
     /// The group has taken all its leftovers with earlier topics.
     #[prost(bool, tag = "3")]
     pub in_order: bool,
     /// The properties and the payload of the only leftover came in parts.
     #[prost(message, optional, tag = "4")]
     pub assembled: ::core::option::Option<Assembled>,
+    /// The state time of the meta group at the proposing node.
+    #[prost(uint64, tag = "5")]
+    pub time_ms: u64,
 }
 /// The leftovers that a session group has taken in its last move. Further records add topics.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1915,6 +1906,9 @@ pub struct AdoptionRecord {
     pub upto: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub topics: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The latest state time of the meta group that a command has named.
+    #[prost(uint64, tag = "4")]
+    pub meta_time_ms: u64,
 }
 /// The position of a topic's pattern among all patterns, and that of the client id among the levels. Both count from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -110,7 +110,10 @@ fn messages_move_while_a_gateway_changes_them_and_a_replay_waits() {
 
 #[test]
 fn a_move_waits_for_a_silent_group_and_goes_on_after_a_power_cut() {
-    let mut cluster = cluster(3, 1, steady);
+    // The topics that are changed during the move are in two groups.
+    let mut cluster = cluster(3, 1, |launch| {
+        steady(launch).env("FLOTTE_RETAINED__MAX_MESSAGES", 301)
+    });
     let (away, other) = (cluster.follower(), cluster.leader());
     let node = cluster.nodes[other].admin();
     let status = admin::json(node, "/api/v1/status").expect("an answer");
@@ -121,11 +124,9 @@ fn a_move_waits_for_a_silent_group_and_goes_on_after_a_power_cut() {
             .iter()
             .any(|one| one["id"] == group)
     };
-    let mut near = (1..).filter(|number| is_here(group_of(&format!("d{number:04}"))));
-    // The leader takes the first 1,024 in its first step. Clients must bring the others themselves.
-    let mut topics = Vec::from_iter(near.by_ref().take(2).map(topic));
-    topics.extend(near.filter(|number| *number > 1_100).take(4).map(topic));
-    let mut all = block_on(retain_fleet(cluster.mqtt(other), "s", 1_300));
+    let near = (1..).filter(|number| is_here(group_of(&format!("d{number:04}"))));
+    let topics = Vec::from_iter(near.take(6).map(topic));
+    let mut all = block_on(retain_fleet(cluster.mqtt(other), "s", 300));
     block_on(async {
         let id = crate::failures::lost_group::id_in(
             (1..).find(|group| is_here(*group)).expect("a group"),
@@ -138,7 +139,7 @@ fn a_move_waits_for_a_silent_group_and_goes_on_after_a_power_cut() {
         cluster.nodes[away].stop();
         let answer = add(node, PATTERN);
         assert!(
-            answer.0 == 202 && answer.1.contains("\"left\":1300"),
+            answer.0 == 202 && answer.1.contains("\"left\":300"),
             "{answer:?}"
         );
         cluster.nodes[other].wait_logged("moving the retained messages");
@@ -148,6 +149,7 @@ fn a_move_waits_for_a_silent_group_and_goes_on_after_a_power_cut() {
         for _ in 0..2 {
             change(&mut client, &mut all, &changes).await;
         }
+        change(&mut client, &mut all, &[("s/other".into(), "fits".into())]).await;
         for topic in &topics {
             let wanted = all
                 .get(topic)
@@ -164,11 +166,7 @@ fn a_move_waits_for_a_silent_group_and_goes_on_after_a_power_cut() {
     let file = fresh_dir("moving").join("flotte.backup");
     let backup = || ctl(node, &["backup", file.to_str().expect("text")]);
     assert!(backup().0.contains("retained messages are moving"));
-    assert!(
-        ctl(node, &["device-topics"])
-            .0
-            .contains("adding, 1300 left")
-    );
+    assert!(ctl(node, &["device-topics"]).0.contains("adding, 300 left"));
 
     for at in (0..3).filter(|at| *at != away) {
         cluster.nodes[at].kill9();

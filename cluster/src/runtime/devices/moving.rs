@@ -10,11 +10,12 @@ use flotte_cluster_steps::refused::Refused;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Adopt, ChangeDeviceTopics, RefusedReply, RetainReply, retain_reply};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
+use super::reading;
 use crate::local::Progress;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
@@ -104,6 +105,8 @@ async fn move_all(node: &Node, incarnation: &Incarnation, number: u64) -> Option
     let mut after = None;
     while node.meta_group.is_leader() {
         let step = MoveStep::read(&node.meta.read(), number, after.as_deref(), STEP_MESSAGES)?;
+        // A command that waited for a silent group would prolong the lives of its messages.
+        join_all(step.groups().map(|group| reading::group_index(node, group))).await;
         if step.groups().any(|group| node.disk.is_full_for(group)) {
             sleep(AGAIN).await;
             continue;

@@ -211,7 +211,8 @@ impl Retaining {
             was_mixed: message.is_some_and(|one| meta.was_mixed_before_move(one)),
             retain: Some(self.retain),
             assembled: None,
-            time_ms,
+            // A leftover may have expired since the clock was read.
+            time_ms: time_ms.max(meta.time_ms()),
             others: Some(usages.besides(group, &meta)),
             memory_max: usages.memory_max(group, &meta, time_ms),
         };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::meta::{MetaState, Retained};
-use flotte_proto::{Adopt, Leftover, TakenAsked};
+use flotte_proto::{Adopt, RetainedRecord, TakenAsked};
 
 use super::{Found, Page};
 
@@ -25,17 +25,18 @@ pub fn is_large(retained: &Retained) -> bool {
 pub fn adopt_one(retained: &Retained, number: u64, now_ms: u64) -> Adopt {
     Adopt {
         number,
-        leftovers: vec![leftover_of(retained, now_ms)],
+        leftovers: vec![record_of(retained)],
+        time_ms: now_ms,
         ..Adopt::default()
     }
 }
 
-fn leftover_of(retained: &Retained, now_ms: u64) -> Leftover {
-    Leftover {
+fn record_of(retained: &Retained) -> RetainedRecord {
+    RetainedRecord {
         message: Some(retained.message()),
         index: retained.index(),
         time_ms: retained.time_ms(),
-        left_ms: retained.left_ms(now_ms),
+        payload_bytes: 0,
     }
 }
 
@@ -86,7 +87,7 @@ impl MoveStep {
         for one in self.groups.get(&group).into_iter().flatten() {
             bytes += one.memory();
             match commands.last_mut().filter(|_| bytes <= PART_BYTES as u64) {
-                Some(last) => last.leftovers.push(leftover_of(one, now_ms)),
+                Some(last) => last.leftovers.push(record_of(one)),
                 None => {
                     bytes = one.memory();
                     commands.push(Adopt {

@@ -11,5 +11,5 @@ mod usages;
 
 pub use ends::{alive_ms, ended_ms};
 pub use pages::{Found, Page, piece};
-pub use suggestions::suggest;
+pub use suggestions::{sample, suggest};
 pub use usages::{Reserved, Usages};

@@ -11,6 +11,20 @@ const SUGGESTED_MAX: usize = 8;
 
 type Levels<'a> = Vec<&'a str>;
 
+/// About `count` of `len` items. A fixed step could meet the same topic of each device, so the golden ratio spreads them.
+pub fn sample<T>(
+    items: impl Iterator<Item = T>,
+    len: usize,
+    count: usize,
+) -> impl Iterator<Item = T> {
+    const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
+    let bound = u64::MAX / (len / count + 1) as u64;
+    let chosen = (0_u64..)
+        .zip(items)
+        .filter(move |(at, _)| at.wrapping_mul(GOLDEN) <= bound);
+    chosen.map(|(_, item)| item)
+}
+
 /// Patterns that overlap neither `declared` nor each other. Those that fit the most texts of a sample come first.
 pub fn suggest(samples: &[Vec<String>], declared: &DeviceTopics) -> Vec<DevicePattern> {
     let mut found = Vec::from_iter(samples.iter().flat_map(|sample| candidates(sample)));
@@ -58,7 +72,10 @@ fn of_family(texts: &[Levels]) -> Vec<(usize, String)> {
     for levels in texts.iter().filter(has_id) {
         kinds.entry(levels.get(at + 1)).or_default().push(levels);
     }
-    let frequent = kinds.into_iter().filter(|(_, all)| all.len() >= MANY);
+    // A wildcard behind the id would include the telemetry, and each publish to a device topic costs a commit.
+    let frequent = kinds
+        .into_iter()
+        .filter(|(kind, all)| all.len() >= MANY && !matches!(*kind, Some(&("+" | "#"))));
     let patterns = frequent.map(|(kind, all)| {
         let common = |level: usize| match all.iter().all(|one| one[level] == all[0][level]) {
             true => all[0][level],

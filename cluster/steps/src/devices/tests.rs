@@ -5,7 +5,7 @@ use flotte_cluster_state::meta::{Retained, RetainedSet, a_founded_machine};
 use flotte_mqtt::topic::{DeviceTopics, TopicFilter};
 use flotte_proto::{BranchesAsked, Member, RetainedMessage, RetainedUsage};
 
-use super::{Page, Usages, alive_ms, branches, ended_ms, suggest};
+use super::{Page, Usages, alive_ms, branches, ended_ms, sample, suggest};
 
 /// One set with all topics, and three among which they are spread unevenly. `a/1-` sorts after `a/1/x` only by levels.
 fn sets() -> (RetainedSet, Vec<RetainedSet>) {
@@ -228,4 +228,14 @@ fn the_level_with_many_values_is_suggested_as_the_client_id() {
         ["d/{client}/job/#", "d/{client}/state"]
     );
     assert!(suggested(&["a/b", "$sparkplug/ID", "c/+/#"], &[]).is_empty());
+    assert!(suggested(&["fleet/ID/#", "fleet/ID/+"], &[]).is_empty());
+}
+
+#[test]
+fn a_sample_has_each_topic_of_the_devices() {
+    for topics in 1..=12 {
+        let mut counts = vec![0; topics];
+        sample(0..3_000 * topics, 3_000 * topics, 4_096).for_each(|at| counts[at % topics] += 1);
+        assert!(counts.iter().all(|count| *count > 200), "{counts:?}");
+    }
 }

@@ -1,6 +1,8 @@
 //! What the session groups hold of retained messages. The limits count all groups together, so each command carries what its
 //! proposer knows of the others, with its own messages in flight. Nodes that retain at the same moment may exceed a limit by what
 //! they have not heard of each other.
+//!
+//! During a move, a message may be both in the meta group and in a session group. So each side then has the limits for itself.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -100,8 +102,11 @@ impl Usages {
 
     /// The sum over all groups but `group`, with the messages in flight to them. The meta group is one of them.
     pub fn besides(&self, group: GroupId, meta: &MetaState) -> RetainedUsage {
-        let of_meta = (group != GroupId::META).then(|| meta.retained().usage(0));
-        let others = self.0.iter().filter(|(id, _)| **id != group);
+        let of_meta = counts_for(group, GroupId::META, meta).then(|| meta.retained().usage(0));
+        let others = self
+            .0
+            .iter()
+            .filter(|(id, _)| counts_for(group, **id, meta));
         let sum = others
             .map(|(_, known)| known.expected())
             .fold(of_meta.unwrap_or_default(), add);
@@ -113,7 +118,8 @@ impl Usages {
         let left = |node: &NodeId| {
             let headroom = meta.members().get(node)?.retained_budget;
             let others = meta.placement().iter();
-            let others = others.filter(|(id, set)| **id != group && stays(set, node));
+            let others =
+                others.filter(|(id, set)| counts_for(group, **id, meta) && stays(set, node));
             let used: u64 = others
                 .filter_map(|(id, _)| self.0.get(id))
                 .map(|known| known.expected().memory)
@@ -127,7 +133,8 @@ impl Usages {
         let Some(set) = meta.placement().get(&group) else {
             return meta.members().keys().filter_map(left).min();
         };
-        Some(budget_of(set, left)?.saturating_sub(meta.retained().memory()))
+        let of_meta = counts_for(group, GroupId::META, meta).then(|| meta.retained().memory());
+        Some(budget_of(set, left)?.saturating_sub(of_meta.unwrap_or(0)))
     }
 
     /// The member that is nearest to its budget: its name, the memory that counts against the budget, and the budget.
@@ -174,6 +181,12 @@ impl Usages {
             bytes.min(budget).min(GRACE_BYTES_MAX)
         }
     }
+}
+
+/// Tells whether what `other` holds lowers the limits of `group`.
+fn counts_for(group: GroupId, other: GroupId, meta: &MetaState) -> bool {
+    let is_across = group == GroupId::META || other == GroupId::META;
+    group != other && !(is_across && meta.device_patterns().moving().is_some())
 }
 
 /// Tells whether a group counts against the budget of a node. The target of a move may still refuse the group, so it counts only

@@ -96,9 +96,10 @@ impl<M: Machine> Group<M> {
 }
 
 /// A command that is not committed yet.
+#[allow(clippy::large_enum_variant)]
 enum Sent {
     Meta(Meta),
-    Group(GroupId, Box<Command>),
+    Group(GroupId, Command),
 }
 
 /// A replay of `#` at one node, up to the indexes at its start.
@@ -233,12 +234,12 @@ impl World {
             None => Sent::Meta(Meta::Retain(retain)),
             Some(group) => Sent::Group(
                 group,
-                Box::new(Command::DeviceRetain(DeviceRetain {
+                Command::DeviceRetain(DeviceRetain {
                     retain: Some(retain),
                     time_ms: self.time_ms,
                     adopt: leftover.map(|(one, number)| adopt_one(one, number, self.time_ms)),
                     ..DeviceRetain::default()
-                })),
+                }),
             ),
         });
     }
@@ -258,7 +259,7 @@ impl World {
                 )
             }
             Sent::Group(group, command) => {
-                let retain = if let Command::DeviceRetain(one) = &*command {
+                let retain = if let Command::DeviceRetain(one) = &command {
                     one.retain.clone()
                 } else {
                     None
@@ -307,7 +308,7 @@ impl World {
             ));
             for group in next.groups() {
                 let commands = next.commands(group, self.time_ms).into_iter().rev();
-                plan.extend(commands.map(|one| Sent::Group(group, Box::new(Command::Adopt(one)))));
+                plan.extend(commands.map(|one| Sent::Group(group, Command::Adopt(one))));
             }
         }
     }
@@ -476,7 +477,7 @@ fn all() -> TopicFilter {
 fn a_move_loses_no_message_and_undoes_no_deletion() {
     let (mut brought, mut merged) = (0, 0);
     for seed in 0..200 {
-        println!("seed {seed}");
+        eprintln!("seed {seed}");
         let mut world = World::new(seed);
         (0..200).for_each(|_| world.take_turn());
         world.commit(step(Step::ProposeMove, 0, Vec::new()));

@@ -8,6 +8,7 @@ use flotte_api::clients::Client;
 use flotte_api::page::Page;
 use flotte_api::retained::{DeviceTopic, Retained};
 use flotte_api::sessions::Session;
+use flotte_api::status::Status;
 use flotte_api::subscriptions::{Share, Subscription};
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics};
 use serde::de::DeserializeOwned;
@@ -215,7 +216,7 @@ pub fn of_forced_join(api: &Api) -> Costs {
     Ok(Vec::from_iter((!held.is_empty()).then(cost)))
 }
 
-/// Also looks for a subscription that fits the pattern, because a misspelt pattern has none.
+/// Also looks for a subscription or a retained message that fits the pattern, because a misspelt pattern has none.
 pub fn of_pattern(api: &Api, text: &str) -> Costs {
     let known: Page<DeviceTopic> = api.get("/device-topics", &[])?;
     let known = DeviceTopics::parse(&Vec::from_iter(known.items.iter().map(|one| &one.pattern)))
@@ -236,18 +237,33 @@ pub fn of_pattern(api: &Api, text: &str) -> Costs {
         .items
         .iter()
         .find(|one| pattern.owner_of(&one.filter).is_some());
-    let hint = fitting.map_or(
-        "no subscription was found that fits it, so check its spelling".into(),
-        |one| {
-            format!(
-                "it fits {}, to which {} subscribes",
-                one.filter, one.client_id
-            )
-        },
-    );
-    Ok(vec![format!(
-        "the pattern {text} can never be changed or removed, and no later pattern may overlap it; {hint}"
-    )])
+    let retained: Page<Retained> = api.get(
+        "/retained",
+        &[("filter", pattern.filter().as_str()), ("limit", "1")],
+    )?;
+    let hint = match (fitting, retained.items.first()) {
+        (Some(one), _) => format!(
+            "it fits {}, to which {} subscribes",
+            one.filter, one.client_id
+        ),
+        (None, Some(one)) => format!("it fits the retained message of {}", one.topic),
+        (None, None) => {
+            "no subscription or retained message was found that fits it, so check its spelling"
+                .into()
+        }
+    };
+    let mut costs = vec![format!(
+        "the pattern {text} can never be changed or removed, no later pattern may overlap it, and each publish that fits it will \
+         cost a commit; {hint}"
+    )];
+    let status: Status = api.get("/status", &[])?;
+    if status
+        .survives
+        .is_some_and(|survives| survives.nodes.is_none())
+    {
+        costs.push("a group has no majority now, so publishes and replays that fit the pattern may wait until it is back".into());
+    }
+    Ok(costs)
 }
 
 fn session(api: &Api, id: &str) -> Result<Option<Session>, CtlError> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeId;
 use flotte_mqtt::topic::level_order;
 use flotte_proto::retain_reply::Result as Outcome;
-use flotte_proto::{Adopt, AdoptionRecord, Leftover, RetainReply};
+use flotte_proto::{Adopt, AdoptionRecord, RetainReply, RetainedRecord};
 
 use super::GroupState;
 use crate::meta::Retained;
@@ -22,9 +22,16 @@ pub(in crate::group) struct Adoption {
     upto: Bytes,
     /// Publishers have brought these, ahead of the leader. So the leftovers bound them.
     ahead: BTreeSet<Bytes>,
+    /// The latest state time of the meta group that a command has named. A publisher cannot bring a leftover that has expired at
+    /// its node. But its time shows that, so a late `Adopt` does not store that leftover either.
+    meta_time_ms: u64,
 }
 
 impl Adoption {
+    pub(super) fn handle_meta_time(&mut self, time_ms: u64) {
+        self.meta_time_ms = self.meta_time_ms.max(time_ms);
+    }
+
     fn has_taken(&self, number: u64, topic: &[u8]) -> bool {
         number < self.number
             || number == self.number && (self.is_passed(topic) || self.ahead.contains(topic))
@@ -37,10 +44,7 @@ impl Adoption {
     /// Returns `false` if the leftover was taken before.
     fn take(&mut self, adopt: &Adopt, topic: &[u8]) -> bool {
         if adopt.number > self.number {
-            *self = Self {
-                number: adopt.number,
-                ..Self::default()
-            };
+            (self.number, self.upto, self.ahead) = (adopt.number, Bytes::new(), BTreeSet::new());
         }
         let is_new = !self.has_taken(adopt.number, topic);
         if adopt.in_order && adopt.number == self.number && !self.is_passed(topic) {
@@ -53,10 +57,11 @@ impl Adoption {
     }
 
     pub(in crate::group) fn records(&self) -> impl Iterator<Item = AdoptionRecord> {
-        let head = (self.number > 0).then(|| AdoptionRecord {
+        let head = (self.number > 0 || self.meta_time_ms > 0).then(|| AdoptionRecord {
             number: self.number,
             upto: self.upto.clone(),
             topics: Vec::new(),
+            meta_time_ms: self.meta_time_ms,
         });
         let mut ahead = self.ahead.iter().cloned();
         let rest = std::iter::from_fn(move || {
@@ -70,6 +75,7 @@ impl Adoption {
     }
 
     pub(in crate::group) fn restore(&mut self, record: &AdoptionRecord) {
+        self.handle_meta_time(record.meta_time_ms);
         if record.number > 0 {
             (self.number, self.upto) = (record.number, Bytes::copy_from_slice(&record.upto));
         }
@@ -87,6 +93,7 @@ impl GroupState {
 
     /// No limit refuses a leftover: the cluster holds it already.
     pub(super) fn adopt(&mut self, from: NodeId, mut adopt: Adopt) -> RetainReply {
+        self.adoption.handle_meta_time(adopt.time_ms);
         let mut leftovers = std::mem::take(&mut adopt.leftovers).into_iter();
         let is_whole = leftovers.all(|one| self.take_leftover(from, &adopt, one).is_some());
         let outcome = if is_whole {
@@ -102,18 +109,23 @@ impl GroupState {
     }
 
     /// Returns `None` if its parts are gone.
-    fn take_leftover(&mut self, from: NodeId, adopt: &Adopt, leftover: Leftover) -> Option<()> {
+    fn take_leftover(
+        &mut self,
+        from: NodeId,
+        adopt: &Adopt,
+        leftover: RetainedRecord,
+    ) -> Option<()> {
         let mut message = leftover.message?;
         (message.properties, message.payload) =
             self.assembled(from, adopt.assembled, message.properties, message.payload)?;
-        // Use at least 1, because 0 means "never expires".
-        let end = |left_ms| self.time_ms.saturating_add(left_ms).max(1);
-        message.expires_at_ms = leftover.left_ms.map_or(0, end);
+        let left_ms = (message.expires_at_ms > 0).then(|| {
+            message
+                .expires_at_ms
+                .saturating_sub(self.adoption.meta_time_ms)
+        });
+        message.expires_at_ms = left_ms.map_or(0, |left_ms| self.time_ms.saturating_add(left_ms));
         let new = Retained::new(&message, leftover.index, leftover.time_ms)?;
-        // A publisher brings no leftover that has expired at its node. An older message remains if a recovery forgot the pattern.
-        let present = self.retained.tree().get_named_as(&new);
-        let is_replaced = present.is_some_and(|one| one.time_ms() >= new.time_ms());
-        if self.adoption.take(adopt, &message.topic) && !is_replaced {
+        if self.adoption.take(adopt, &message.topic) && left_ms != Some(0) {
             self.retained.insert(new);
         }
         Some(())

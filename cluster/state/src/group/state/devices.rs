@@ -79,6 +79,9 @@ impl GroupState {
 
     /// Returns `None` if the message is late, or its parts are gone.
     fn try_retain(&mut self, from: NodeId, mut command: DeviceRetain) -> Option<Outcome> {
+        if self.sessions.level >= FeatureLevel::PATTERN_MOVES {
+            self.adoption.handle_meta_time(command.time_ms);
+        }
         if let Some(adopt) = command.adopt.take() {
             self.adopt(from, adopt);
         }

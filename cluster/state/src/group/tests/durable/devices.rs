@@ -3,8 +3,8 @@
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result::{Overtaken, Quota, Stored, Unmatched};
 use flotte_proto::{
-    Adopt, DeviceRetain, DeviceSubscribe, DropExpired, Leftover, Origin, OutboxKey, Replay, Retain,
-    RetainReply, RetainedMessage, RetainedUsage, retain_reply,
+    Adopt, DeviceRetain, DeviceSubscribe, DropExpired, Origin, OutboxKey, Replay, Retain,
+    RetainReply, RetainedMessage, RetainedRecord, RetainedUsage, retain_reply,
 };
 
 use super::*;
@@ -97,17 +97,36 @@ fn a_held_will_yields_only_to_a_later_message_of_another_client() {
     }
 }
 
-/// The leftover of `a/b`, from meta index 50.
-fn leftover(payload: &'static str, number: u64, left_ms: Option<u64>) -> Adopt {
+/// The leftover of `a/b`, from meta index 50. It is sent at the meta time 100.
+fn leftover(payload: &'static str, number: u64, expires_at_ms: u64) -> Adopt {
+    let message = retained("a/b", payload, "other").message;
     Adopt {
         number,
-        leftovers: vec![Leftover {
-            message: retained("a/b", payload, "other").message,
+        leftovers: vec![RetainedRecord {
+            message: message.map(|one| RetainedMessage {
+                expires_at_ms,
+                ..one
+            }),
             index: 50,
-            time_ms: 10 * number,
-            left_ms,
+            time_ms: 10,
+            payload_bytes: 0,
         }],
+        time_ms: 100,
         ..Adopt::default()
+    }
+}
+
+/// The publisher's node had no leftover to bring.
+#[test]
+fn a_late_leftover_that_has_expired_undoes_no_change() {
+    for payload in ["", "new"] {
+        let mut rig = Rig::default();
+        rig.retain_at(8_000, retained("a/b", payload, "p"));
+        rig.run(A, Command::Adopt(leftover("old", 7, 8_000)));
+        assert_eq!(
+            rig.retained_payload().unwrap_or_default(),
+            payload.as_bytes()
+        );
     }
 }
 
@@ -118,7 +137,7 @@ fn a_leftover_is_taken_once_in_each_move() {
         let adopt = |number| {
             Command::Adopt(Adopt {
                 in_order,
-                ..leftover("old", number, Some(900_000))
+                ..leftover("old", number, 900_100)
             })
         };
         rig.run(A, adopt(7));
@@ -147,7 +166,7 @@ fn a_will_from_before_the_first_pattern_yields_only_to_a_later_leftover() {
             ..retained("a/b", "offline", "p")
         };
         let rest = DeviceRetain {
-            adopt: Some(leftover("online", 7, None)),
+            adopt: Some(leftover("online", 7, 0)),
             ..DeviceRetain::default()
         };
         assert_eq!(Rig::default().retain_as(will, rest), outcome);
