@@ -168,7 +168,7 @@ grows_under_load() {
 # pace_autoscaler WINDOW PERIOD: in seconds.
 pace_autoscaler() {
     kubectl patch hpa flotte --patch \
-        "{spec: {behavior: {scaleUp: {stabilizationWindowSeconds: $1, policies: [{type: Pods, value: 1, periodSeconds: $2}]}}}}"
+        "spec: {behavior: {scaleUp: {stabilizationWindowSeconds: $1, policies: [{type: Pods, value: 1, periodSeconds: $2}]}}}"
 }
 
 has_grown() {
