@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
 use flotte_api::Exit;
 use flotte_api::output::note;
 use flotte_api::page::Page;
@@ -24,12 +24,13 @@ pub(super) enum DeviceTopicsCommand {
     /// List all patterns (the default).
     List,
     /// Add a pattern for good, and wait until its retained messages have moved to the groups of their devices.
+    #[command(group = ArgGroup::new("patterns").required(true))]
     Add {
         /// A topic filter in which one level is `{client}`, such as `fleet/{client}/cmd/#`.
-        #[arg(required_unless_present = "suggested")]
+        #[arg(group = "patterns")]
         pattern: Option<String>,
         /// Add the patterns that many retained messages or subscriptions fit.
-        #[arg(long, conflicts_with = "pattern")]
+        #[arg(long, group = "patterns")]
         suggested: bool,
         #[command(flatten)]
         consent: Consent,
