@@ -56,10 +56,10 @@ def main():
         with far_ends.postgres(processes.directory / "secrets") as database:
             with processes:
                 nodes = Nodes(processes, flotte)
+                nodes.await_leaders()
                 run(vars(to_http), nodes)
                 if chosen(vars(to_kafka) | vars(faults), word):
                     with kafka(3 if IS_LONG else 1, nodes.secrets) as brokers:
-                        nodes.await_leaders()
                         run(vars(to_kafka) | vars(faults), nodes, brokers)
                 # The last of these kills a node.
                 run(vars(to_postgres), nodes, database)
