@@ -57,6 +57,8 @@ pub struct Config {
     pub node_down_after: Duration,
     /// The replicas of a member that is Down for this long are made anew on other members. `None` means never.
     pub replace_after: Option<Duration>,
+    /// Shared queues get lanes when the cluster has had more nodes than replicas for this long. `None` means never.
+    pub lanes_after: Option<Duration>,
     /// How often the leader of a group has its replicas compared. `None` means never.
     pub compare_every: Option<Duration>,
     /// A member that is Down for this long is removed. `None` means never.

@@ -37,11 +37,11 @@ pub mod wire {
     pub use flotte_proto::{
         AclDecision, AclTest, Addressee, AdminQuery, AdvanceLane, BranchesAsked, ChangeWill,
         ClientSession, ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue,
-        EnqueueReply, Fate, Forward, LedGroup, Login, LoginsRequest, LoginsResponse, MessageAuthor,
-        NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow, PacketLimit,
-        PresenceEvent, Publication, QueueLimits, QueueRule, ReadRights, Replay, ReplayStep,
-        Replayed, Retain, RetainedMessage, SettledRun, SharePick, ShareStrategy, SinkCopies,
-        SnOpen, SnTopicId, Stamp, StorageLimit, StoreTopicId, Subscription, SummaryPage,
-        TopicSummary, TraceContext,
+        EnqueueReply, Fate, Forward, LaneWish, LedGroup, Login, LoginsRequest, LoginsResponse,
+        MessageAuthor, NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow,
+        PacketLimit, PresenceEvent, Publication, QueueLimits, QueueRule, ReadRights, Replay,
+        ReplayStep, Replayed, Retain, RetainedMessage, SettledRun, SharePick, ShareStrategy,
+        SinkCopies, SnOpen, SnTopicId, Stamp, StorageLimit, StoreTopicId, Subscription,
+        SummaryPage, TopicSummary, TraceContext, add_lanes_reply,
     };
 }

@@ -506,6 +506,24 @@ tests:
               description: "Queues above 80 % of their limits ([session]): 2. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show their owners."
               runbook_url: deploy/docs/monitoring.md#flottequeuesnearlyfull
 
+  - name: work that does not spread is named once, unless it spreads by itself in time
+    interval: 1m
+    input_series:
+      - series: flotte_unspread{job="flotte", instance="a"}
+        values: 1x10 0x4 1x40
+      - series: flotte_unspread{job="flotte", instance="b"}
+        values: 1x10 0x4 1x40
+    alert_rule_test:
+      - {eval_time: 35m, alertname: FlotteWorkDoesNotSpread, exp_alerts: []}
+      - eval_time: 50m
+        alertname: FlotteWorkDoesNotSpread
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "Some work of the Flotte cluster flotte does not spread over its nodes"
+              description: "More nodes do not make this work lighter. `flotte ctl status` names it, and the command that spreads it."
+              runbook_url: deploy/docs/monitoring.md#flotteworkdoesnotspread
+
   - name: a cluster that vanishes is named, although its job goes on in another namespace
     interval: 1m
     input_series:

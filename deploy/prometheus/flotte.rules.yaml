@@ -316,6 +316,16 @@ groups:
           description: "Queues above 80 % of their limits ([session]): {{ $value }}. A full queue drops or refuses messages. `flotte ctl sessions` and `flotte ctl clients` show their owners."
           runbook_url: deploy/docs/monitoring.md#flottequeuesnearlyfull
 
+      - alert: FlotteWorkDoesNotSpread
+        expr: max by (namespace, job) (flotte_unspread) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Some work of the Flotte cluster {{ $labels.job }} does not spread over its nodes"
+          description: "More nodes do not make this work lighter. `flotte ctl status` names it, and the command that spreads it."
+          runbook_url: deploy/docs/monitoring.md#flotteworkdoesnotspread
+
       # Clients refuse an expired certificate. A reload installs a new one without dropping connections.
       - alert: FlotteCertificateExpires
         expr: flotte_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400

@@ -110,6 +110,9 @@ class Contract:
         api("POST /device-topics", 202, body={"pattern": "plant/{client}"})
         api("GET /device-topics")
         api("GET /device-topics/suggestions")
+        for status in (202, 200):
+            api("POST /shares/lanes", status, body={"filter": "$share/group/plant/#"})
+        api("POST /shares/lanes", 404, body={"filter": "$share/none/plant/#"})
         for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance cluster/shape openapi.json".split():

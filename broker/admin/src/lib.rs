@@ -137,6 +137,7 @@ impl Admin {
             sampling,
             watching,
             warning,
+            shutdown.run_until_cancelled(context::unspread::keep_looking(&context.shared)),
             shutdown.run_until_cancelled(upkeep)
         );
     }

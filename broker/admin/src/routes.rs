@@ -6,7 +6,7 @@ use axum::middleware::map_response;
 use crate::context::Context;
 use crate::endpoints::activity::{events, live, traces};
 use crate::endpoints::backup::{self, restore};
-use crate::endpoints::clients::{self, acl, bans, sessions, shares, subscriptions, top};
+use crate::endpoints::clients::{self, acl, bans, lanes, sessions, shares, subscriptions, top};
 use crate::endpoints::cluster::{
     bridges, doctor, groups, membership, nodes, orders, overview, recover, reload, shape, status,
 };
@@ -76,6 +76,7 @@ fn clients(routes: Routes) -> Routes {
         .get("/subscriptions", subscriptions::subscriptions)
         .get("/receivers", subscriptions::receivers)
         .get("/shares", shares::shares)
+        .post("/shares/lanes", lanes::add)
         .get("/top", top::top)
         .get("/bans", bans::list)
         .post("/bans", bans::add)

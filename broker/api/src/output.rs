@@ -29,3 +29,13 @@ pub fn print_payload(payload: &[u8]) -> io::Result<()> {
 pub fn note(message: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{}", Visible(message));
 }
+
+/// Quotes a word for a shell, if it needs that.
+pub fn shell_word(word: &str) -> String {
+    let plain = |char: char| char.is_ascii_alphanumeric() || "-_./:=,@".contains(char);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
+}

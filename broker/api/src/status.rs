@@ -46,6 +46,18 @@ pub struct Status {
     /// The session groups that are moving. `/api/v1/cluster/shape` says how far they are.
     #[serde(default)]
     pub moving_groups: Vec<u32>,
+    /// Work that the nodes do not share, although there are more of them than replicas.
+    #[serde(default)]
+    pub unspread: Vec<Unspread>,
+}
+
+/// Work that more nodes do not make lighter.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct Unspread {
+    /// A sentence that names the work.
+    pub what: String,
+    /// The shell command that spreads it.
+    pub command: String,
 }
 
 /// The failures after which every group would still have a majority. Nodes that are down, or that the answering node does not

@@ -93,9 +93,20 @@ pub struct Share {
     /// The parts of the queue in the session groups, in the order of the groups. Empty if one group keeps the whole queue.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lanes: Vec<Lane>,
+    /// About how many messages are left from before the queue got its lanes. They go first. `None` if there are none.
+    #[serde(default)]
+    pub old_jobs: Option<u64>,
     /// At most 100 members, those with the longest backlog first.
     #[serde(default)]
     pub members: Vec<Member>,
+}
+
+/// `POST /api/v1/shares/lanes`: the queue that is to get lanes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewLanes {
+    /// With `$share/NAME/`.
+    pub filter: String,
 }
 
 /// The part of a shared subscription's queue that one session group keeps.

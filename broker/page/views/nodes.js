@@ -3,7 +3,7 @@
 import { request } from "../api.js";
 import { confirm } from "../dialog.js";
 import { h, redraw } from "../dom.js";
-import { NONE, bytes, capital, count, plural, words } from "../format.js";
+import { NONE, bytes, capital, count, plural, visible, words } from "../format.js";
 import { ONCE, poll } from "../poll.js";
 import { href } from "../route.js";
 import { action, ago, badge, button, card, heading, loaded, muted, note, oldMark, sentence, table, tag, unseen } from "../widgets.js";
@@ -29,6 +29,13 @@ export function survival(status) {
   );
 }
 
+/** The work that more nodes do not make lighter, from the same source. */
+export function unspread(status) {
+  return (status?.data?.unspread ?? []).map(({ what, command }) =>
+    note("info", h("p", sentence(`${what}.`)), h("p", "To spread it now: ", h("code", h("bdi", visible(command, 2000))))),
+  );
+}
+
 export function nodes({ signal, status }) {
   const members = poll(signal, (get) => get("nodes"));
   const groups = poll(signal, (get) => get("groups"), 5000);
@@ -41,6 +48,7 @@ export function nodes({ signal, status }) {
   return () => [
     heading("Nodes", "Drain a node before you stop it: its clients move to the others."),
     survival(status),
+    unspread(status),
     status?.data?.survives?.zones.length > 0 && card({ title: "Zones" }, zoneTable(status.data.survives.zones)),
     card(
       { title: "Members" },

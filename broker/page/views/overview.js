@@ -8,7 +8,7 @@ import { History } from "../history.js";
 import { poll } from "../poll.js";
 import { href, remember } from "../route.js";
 import { ago, bar, card, choice, empty, fullIn, heading, loaded, name, note, oldMark, sentence, table } from "../widgets.js";
-import { restartedLast, survival } from "./nodes.js";
+import { restartedLast, survival, unspread } from "./nodes.js";
 import { queueHref, queueState } from "./slow.js";
 
 const TILES_EVERY_MS = 4000;
@@ -117,7 +117,7 @@ export function overview({ signal, params, status }) {
     // The sentences have numbers that keep changing, so a screen reader hears only their count.
     h("span.unseen", { role: "status" }, source.data && `The nodes report ${plural(source.data.problems.length, "problem")}.`),
     loaded(source, ({ problems, missing, nodes }) => [
-      h("div.problems", problems.map(problem), problems.length === 0 && !missing?.length && noProblem(totals), survival(status)),
+      h("div.problems", problems.map(problem), problems.length === 0 && !missing?.length && noProblem(totals), survival(status), unspread(status)),
       h("div.tiles", clientsTile(totals), slowestTile(slowest), dropsTile(totals), restartTile(members)),
       history.names().length
         ? h(

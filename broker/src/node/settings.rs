@@ -72,6 +72,8 @@ pub(super) fn cluster_config(
             .then(|| Duration::from_secs(cluster.compare_every_s)),
         replace_after: (cluster.replace_after_s > 0)
             .then(|| Duration::from_secs(cluster.replace_after_s)),
+        lanes_after: (config.shared.lanes_after_s > 0)
+            .then(|| Duration::from_secs(config.shared.lanes_after_s)),
         forget_after: cluster.forget_after_s.map(Duration::from_secs),
         retained: RetainedLimits {
             messages_max: config.retained.max_messages,

@@ -70,6 +70,8 @@ pub struct Verifier {
     lanes_max: u32,
     /// The sizes of the lanes of each share. Bounded by the shares in the file.
     lanes: HashMap<Vec<u8>, Vec<BackupQueueSize>>,
+    /// The sizes of the shares that are restored without lanes. Added lanes may follow, and are appended.
+    plain: HashMap<Vec<u8>, BackupQueueSize>,
 }
 
 impl Verifier {
@@ -177,9 +179,16 @@ impl Verifier {
 
     /// The most that a restored lane of this share holds, by its records so far. A cluster with other groups joins several lanes.
     fn size_when_restored(&mut self, share: &BackupShare) -> BackupQueueSize {
-        let (Some(size), Some(lane)) = (share.size, share.lane) else {
-            return share.size.unwrap_or_default();
+        let size = share.size.unwrap_or_default();
+        let Some(lane) = share.lane else {
+            self.plain.insert(share.share.to_vec(), size);
+            return size;
         };
+        if let Some(sum) = self.plain.get_mut(&share.share[..]) {
+            sum.messages = sum.messages.saturating_add(size.messages);
+            sum.bytes = sum.bytes.saturating_add(size.bytes);
+            return *sum;
+        }
         let kept = Lanes::restored(GroupId::META, lane.count, self.lanes_max).count;
         let sizes = self.lanes.entry(share.share.to_vec()).or_default();
         sizes.push(size);

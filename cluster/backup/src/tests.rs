@@ -147,6 +147,7 @@ fn lanes_that_a_restore_joins_count_as_one_queue() {
                 count: 4,
                 generation: 1,
                 home: messages == 1,
+                added: false,
             }),
             size: Some(flotte_proto::BackupQueueSize { messages, bytes: 9 }),
             ..Default::default()
@@ -156,12 +157,21 @@ fn lanes_that_a_restore_joins_count_as_one_queue() {
         id: 1,
         ..BackupHead::default()
     });
-    let lanes = [1, 20, 300, 4_000].map(lane);
-    let file = frames([&[head], &lanes[..], &[Record::End(true)]].concat()).concat();
-    let needed = [8, 3, 0].map(|lanes_max| {
+    let needed = |lanes: &[Record], lanes_max| {
+        let file =
+            frames([std::slice::from_ref(&head), lanes, &[Record::End(true)]].concat()).concat();
         let mut verifier = Verifier::for_groups(8, lanes_max);
         verifier.push(&file).expect("a good file");
         verifier.finish().expect("a whole file").queue_messages_max
-    });
-    assert_eq!(needed, [4_000, 4_300, 4_321]);
+    };
+    let mut lanes = [1, 20, 300, 4_000].map(lane);
+    assert_eq!(
+        [8, 3, 0].map(|max| needed(&lanes, max)),
+        [4_000, 4_300, 4_321]
+    );
+    // A home with old jobs names no lanes.
+    if let Record::Share(home) = &mut lanes[0] {
+        home.lane = None;
+    }
+    assert_eq!(needed(&lanes, 8), 4_321);
 }

@@ -133,6 +133,9 @@ impl FeatureLevel {
     /// A pattern of device topics can be added over retained messages.
     pub const PATTERN_MOVES: FeatureLevel = FeatureLevel(11);
 
+    /// An existing shared queue can get lanes.
+    pub const ADDED_LANES: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

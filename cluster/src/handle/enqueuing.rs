@@ -80,6 +80,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the size class if a queue to the group is full, like [`Cluster::enqueue`].
+    pub fn full_queue_to(&self, group: GroupId) -> Option<SizeClass> {
+        self.node.incarnation()?.enqueuing.full_queue_to(group)
+    }
+
     /// Resolves when a queue to a session group takes messages of this QoS again.
     pub async fn group_capacity(&self, group: GroupId, class: SizeClass, patience: Patience) {
         let Some(incarnation) = self.node.incarnation() else {

@@ -1,4 +1,4 @@
-//! What members and publishers ask about the lanes of a shared queue.
+//! What members, publishers and operators ask about the lanes of a shared queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_state::fences::FENCED_MS;
+use flotte_cluster_state::group::Growing;
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::session_command::Command;
-use flotte_proto::{AskKey, AskKeyReply, AskLane, LaneProgress, OutboxKey, SetLane, SetLaneReply};
+use flotte_proto::{
+    AddLanes, AddLanesReply, AskKey, AskKeyReply, AskLane, LaneProgress, OutboxKey, SetLane,
+    SetLaneReply, add_lanes_reply,
+};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::timeout;
@@ -35,6 +41,39 @@ impl Cluster {
     pub fn has_more_nodes_than_replicas(&self) -> bool {
         let meta = self.node.meta.read();
         meta.members().len() > meta.settings().replication_factor as usize
+    }
+
+    /// Lets an existing queue begin to get this many lanes. Needs [`FeatureLevel::ADDED_LANES`].
+    pub async fn add_lanes(
+        &self,
+        filter: &SubscriptionFilter,
+        count: u32,
+    ) -> Result<add_lanes_reply::Result, Refused> {
+        let (incarnation, share) = (self.incarnation()?, Bytes::from(filter.to_string()));
+        let (home, cut) = (incarnation.group_of(&share), None);
+        let add = Command::AddLanes(AddLanes { share, count, cut });
+        let reply = timeout(self.barrier_max(), incarnation.proposers.session(home, add)).await;
+        let (_, reply) = reply.map_err(|_| Refused::TimedOut)??;
+        let reply = AddLanesReply::decode(reply).map_err(|_| Refused::NotServing)?;
+        Ok(reply.result())
+    }
+
+    /// The queues that lanes would suit, in the groups that this node leads.
+    pub fn lacking_lanes(&self) -> Vec<(String, Growing)> {
+        let mut all = Vec::new();
+        for led in self.group_copies().into_iter().filter(|one| one.is_led) {
+            if let Some(machine) = self.node.machine_of(led.group) {
+                let state = machine.read();
+                let lacking = state.sessions().shares().lacking_lanes();
+                all.extend(lacking.map(|(text, growing)| (text.to_owned(), growing)));
+            }
+        }
+        all
+    }
+
+    /// For how many more ms the messages for added lanes must pass the home group. Its fences from before the cut last that long.
+    pub fn detour_left_ms(&self, route: QueueRoute) -> u64 {
+        (route.added_ms + FENCED_MS).saturating_sub(self.node.meta.time().now_ms())
     }
 
     /// Asks whether a message has ended with the lane in `group` that took it at `progress`, before any member got it. Answers come in

@@ -40,6 +40,8 @@ pub struct Held {
     /// The retained messages of device topics.
     pub retained: Vec<Retained>,
     pub records: Option<Records>,
+    /// The first run of pages has begun. It leaves the added lanes in `captured`.
+    pub has_paged: bool,
 }
 
 impl Captures {

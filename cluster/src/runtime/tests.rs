@@ -103,6 +103,7 @@ fn config(dir: &std::path::Path) -> Config {
         replication_factor: 3,
         node_down_after: Duration::from_secs(10),
         replace_after: None,
+        lanes_after: None,
         compare_every: None,
         forget_after: None,
         rejoin: false,

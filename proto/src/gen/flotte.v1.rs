@@ -474,6 +474,9 @@ pub struct ShareLane {
     /// The group is the home group, which decides whether the queue exists.
     #[prost(bool, tag = "3")]
     pub home: bool,
+    /// Since level 11: the queue began without lanes. `generation` is the log index of its AddLanes.
+    #[prost(bool, tag = "4")]
+    pub added: bool,
 }
 /// A member with a durable session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1500,9 +1503,11 @@ pub struct SetGroupRoute {
     /// The group's log index of this change.
     #[prost(uint64, tag = "5")]
     pub version: u64,
-    /// As in GroupWants.
+    /// Both as in GroupWants.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
+    #[prost(uint64, tag = "56")]
+    pub added: u64,
 }
 /// Sets the number of live members of a shared subscription on the proposing node; 0 withdraws the route.
 /// `away`: all members are durable sessions whose clients are offline.
@@ -2286,7 +2291,7 @@ pub struct NodeRouteRecord {
     #[prost(bool, tag = "4")]
     pub qos0_only: bool,
 }
-/// As SetGroupRoute.
+/// As SetGroupRoute. `added_ms` is the state time at which the route got lanes, or 0.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupRouteRecord {
     #[prost(uint32, tag = "1")]
@@ -2301,6 +2306,8 @@ pub struct GroupRouteRecord {
     pub index: u64,
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
+    #[prost(uint64, tag = "56")]
+    pub added_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShareRecord {
@@ -2334,7 +2341,7 @@ pub struct RetainedRecord {
 pub struct SessionCommand {
     #[prost(
         oneof = "session_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 60, 61, 62, 70, 71, 72, 73, 74"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21, 22, 23, 24, 25, 26, 29, 30, 40, 41, 42, 50, 55, 56, 57, 58, 60, 61, 62, 70, 71, 72, 73, 74"
     )]
     pub command: ::core::option::Option<session_command::Command>,
 }
@@ -2398,6 +2405,8 @@ pub mod session_command {
         SetLane(super::SetLane),
         #[prost(message, tag = "57")]
         AskKey(super::AskKey),
+        #[prost(message, tag = "58")]
+        AddLanes(super::AddLanes),
         #[prost(message, tag = "60")]
         DeviceRetain(super::DeviceRetain),
         #[prost(message, tag = "61")]
@@ -3150,6 +3159,9 @@ pub struct EnqueueReply {
     /// A lane without a connected member has taken the message. Its home group may have ended the queue.
     #[prost(message, optional, tag = "56")]
     pub unattended: ::core::option::Option<LaneProgress>,
+    /// Since level 11: the queue has got lanes, and nothing was stored. The message must go on to the lane in this group.
+    #[prost(uint32, tag = "57")]
+    pub moved_to: u32,
 }
 /// How far a lane has come. From level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3228,6 +3240,9 @@ pub struct GroupWants {
     /// Since level 9, for a shared subscription: the number of its lanes. 0 = its home group takes all messages.
     #[prost(uint32, tag = "55")]
     pub lanes: u32,
+    /// Since level 11: the generation of the lanes, if they were added to an existing queue.
+    #[prost(uint64, tag = "56")]
+    pub added: u64,
 }
 /// Since level 10: the later connections of this client must order their publishes on the topic with this hash.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3460,6 +3475,9 @@ pub struct JoinShare {
     /// Since level 10: the encoded ReadRights that `rights` stands for, or empty. With them, the queue prefers members that may read a message.
     #[prost(bytes = "bytes", tag = "17")]
     pub read_rights: ::prost::bytes::Bytes,
+    /// Since level 11.
+    #[prost(enumeration = "LaneWish", tag = "58")]
+    pub lane_wish: i32,
 }
 /// What a member of a shared subscription may read.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3503,11 +3521,97 @@ pub struct PacketLimit {
     #[prost(string, tag = "3")]
     pub mountpoint: ::prost::alloc::string::String,
 }
-/// Asks the home group of a shared subscription what its lanes must be. Changes nothing. The reply is SetLane. From level 9 on.
+/// Asks the home group of a shared subscription what its lanes must be. The reply is SetLane. From level 9 on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskLane {
     #[prost(bytes = "bytes", tag = "1")]
     pub share: ::prost::bytes::Bytes,
+}
+/// Gives lanes to a queue that has none, in its home group. The reply is AddLanesReply. From level 11 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddLanes {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub share: ::prost::bytes::Bytes,
+    /// The first step: the number of lanes.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// The second step, the *cut*: all lanes of this generation exist. From now on they get the messages of their publishers.
+    #[prost(uint64, optional, tag = "3")]
+    pub cut: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddLanesReply {
+    #[prost(enumeration = "add_lanes_reply::Result", tag = "1")]
+    pub result: i32,
+}
+/// Nested message and enum types in `AddLanesReply`.
+pub mod add_lanes_reply {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Result {
+        NoQueue = 0,
+        /// Each lane would choose its own sticky member.
+        IsSticky = 1,
+        Adding = 2,
+        Present = 3,
+    }
+    impl Result {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::NoQueue => "NO_QUEUE",
+                Self::IsSticky => "IS_STICKY",
+                Self::Adding => "ADDING",
+                Self::Present => "PRESENT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NO_QUEUE" => Some(Self::NoQueue),
+                "IS_STICKY" => Some(Self::IsSticky),
+                "ADDING" => Some(Self::Adding),
+                "PRESENT" => Some(Self::Present),
+                _ => None,
+            }
+        }
+    }
+}
+/// Tells an added lane whom it may give jobs. They must not pass the *old jobs*, which the home group took before the cut.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaneGate {
+    /// All members, for good.
+    #[prost(bool, tag = "1")]
+    pub open: bool,
+    /// Otherwise these connections. Each is a hash of client id and epoch.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub cleared: ::prost::alloc::vec::Vec<u64>,
+    /// The wrapping sum of those hashes over all connected members.
+    #[prost(fixed64, tag = "3")]
+    pub members: u64,
+}
+/// Added lanes that are not open yet. Both are state times.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaneGrowth {
+    /// In the home group: the time of the cut.
+    #[prost(uint64, optional, tag = "1")]
+    pub cut_ms: ::core::option::Option<u64>,
+    /// In another lane: when it first heard that it may open.
+    #[prost(uint64, optional, tag = "2")]
+    pub open_ms: ::core::option::Option<u64>,
 }
 /// Asks whether a former queue of a shared subscription in this group has taken an outbox message. Changes nothing. The reply is
 /// AskKeyReply. From level 9 on.
@@ -3537,6 +3641,9 @@ pub struct SetLane {
     /// Set by a publisher's node: `EnqueueReply.unattended` of its message.
     #[prost(message, optional, tag = "4")]
     pub unattended: ::core::option::Option<LaneProgress>,
+    /// Since level 11: set in the reply to AskLane, from the cut of added lanes on.
+    #[prost(message, optional, tag = "5")]
+    pub gate: ::core::option::Option<LaneGate>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLaneReply {
@@ -3919,6 +4026,11 @@ pub struct QueueRecord {
     /// Since level 11.
     #[prost(message, optional, tag = "99")]
     pub switch: ::core::option::Option<SlotSwitch>,
+    #[prost(message, optional, tag = "100")]
+    pub growth: ::core::option::Option<LaneGrowth>,
+    /// The queue began at level 11, so it may get lanes without a request.
+    #[prost(bool, tag = "101")]
+    pub may_grow: bool,
 }
 /// The change of a queue from slots by topic to slots by publisher. Both are state times, or 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3980,6 +4092,12 @@ pub struct MemberRecord {
     /// Since level 10: the messages below this delivery number were assigned under other rights.
     #[prost(uint64, tag = "14")]
     pub old_rights_end: u64,
+    /// Since level 11, in an added lane: the member gets no jobs yet.
+    #[prost(bool, tag = "18")]
+    pub shut: bool,
+    /// In the home group of added lanes: the state time since which no old job waits for the member.
+    #[prost(uint64, optional, tag = "19")]
+    pub through_ms: ::core::option::Option<u64>,
 }
 /// As in JoinShare.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4467,6 +4585,37 @@ impl Fate {
             "REFUSED" => Some(Self::Refused),
             "ACCEPTED" => Some(Self::Accepted),
             "DEFERRED" => Some(Self::Deferred),
+            _ => None,
+        }
+    }
+}
+/// Whether a member wants its queue to get lanes when the cluster grows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LaneWish {
+    NoWish = 0,
+    WantsLanes = 1,
+    /// Its node's configuration forbids lanes, or the member takes few jobs at a time.
+    WantsNoLanes = 2,
+}
+impl LaneWish {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::NoWish => "NO_WISH",
+            Self::WantsLanes => "WANTS_LANES",
+            Self::WantsNoLanes => "WANTS_NO_LANES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NO_WISH" => Some(Self::NoWish),
+            "WANTS_LANES" => Some(Self::WantsLanes),
+            "WANTS_NO_LANES" => Some(Self::WantsNoLanes),
             _ => None,
         }
     }
@@ -5608,6 +5757,9 @@ pub struct BackupResponse {
     /// For SHARES: a job has come back from a session since WATCH. The copies may hold it twice.
     #[prost(bool, tag = "3")]
     pub job_came_back: bool,
+    /// For the empty PAGE: further pages follow, with added lanes. They belong behind the first pages of all groups.
+    #[prost(bool, tag = "4")]
+    pub has_added_lanes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {

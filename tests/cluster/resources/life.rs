@@ -106,7 +106,8 @@ fn live(plan: &Plan) {
     let joining = machines[3].hold(Launch::new("n4")).arg("--join");
     nodes.push(joining.arg(nodes[0].cluster().to_string()).start());
     succeed(&nodes[3], &["device-topics", "add", "status/{client}"]);
-    fleet.check("a join and a new pattern", &mut nodes);
+    succeed(&nodes[3], &["shares", "lanes", "$share/workers/jobs"]);
+    fleet.check("a join, a new pattern and lanes", &mut nodes);
 
     let mut leaving = nodes.remove(1);
     succeed(&leaving, &["leave"]);

@@ -4,6 +4,7 @@ pub(crate) mod baselines;
 pub(crate) mod near_limits;
 pub(crate) mod outlook;
 pub(crate) mod samples;
+pub(crate) mod unspread;
 pub(crate) mod vitals;
 
 use std::sync::Arc;

@@ -11,6 +11,7 @@ use super::baselines::Baselines;
 use super::near_limits::NearLimits;
 use super::outlook::Outlook;
 use super::samples::Samples;
+use super::unspread::UnspreadWork;
 use crate::checks::measurements::Measurements;
 
 pub struct Vitals {
@@ -19,6 +20,7 @@ pub struct Vitals {
     pub(crate) samples: Samples,
     pub(crate) outlook: Outlook,
     pub(crate) near_limits: NearLimits,
+    pub(crate) unspread: UnspreadWork,
     pub(crate) measurements: Measurements,
     pub(crate) baselines: Arc<Baselines>,
     node_tls: Option<NodeTls>,
@@ -37,6 +39,7 @@ impl Vitals {
             samples: Samples::default(),
             outlook: Outlook::default(),
             near_limits: NearLimits::default(),
+            unspread: UnspreadWork::default(),
             measurements: Measurements::default(),
             baselines: Arc::default(),
             node_tls,

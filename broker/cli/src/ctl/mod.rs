@@ -17,6 +17,7 @@ mod retained;
 mod retained_tree;
 mod screen;
 mod sessions;
+mod shares;
 mod show;
 mod sinks;
 mod sparkplug;
@@ -127,7 +128,10 @@ enum Command {
     /// The busiest and the slowest clients, live. The keys r, b and d sort by rate, backlog and drops; q quits.
     Top(top::Arguments),
     /// Shared subscriptions, with their members and the messages that wait.
-    Shares,
+    Shares {
+        #[command(subcommand)]
+        command: Option<shares::SharesCommand>,
+    },
     /// The bridges to other brokers, with their state and their queues.
     Bridges,
     /// Where messages go.
@@ -289,7 +293,7 @@ impl Arguments {
             Command::Top(top) => return top.run(api, self.json),
             Command::Groups => return list(&api, self.json, "/groups", None, show::groups),
             Command::Bridges => return list(&api, self.json, "/bridges", None, bridges::show),
-            Command::Shares => return list(&api, self.json, "/shares", None, show::shares),
+            Command::Shares { command } => return shares::run(&api, self.json, command),
             Command::Routes {
                 command: RoutesCommand::Match { ref topic },
             } => self.shown(api.get("/routes", &[("topic", topic)])?, show::routes)?,

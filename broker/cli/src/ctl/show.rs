@@ -137,7 +137,10 @@ pub fn shares(shares: &[Share]) -> String {
             or_dash(one.oldest_s.map(duration).as_deref()),
             match one.lanes.len() {
                 0 => yes_or_no(one.durable),
-                lanes => format!("yes, {lanes} lanes"),
+                lanes => match one.old_jobs {
+                    Some(old) => format!("yes, {lanes} lanes, {old} old jobs"),
+                    None => format!("yes, {lanes} lanes"),
+                },
             },
             or_dash(one.durable.then(|| one.dropped.to_string()).as_deref()),
             backlogs::full_in(one.full_in_s),

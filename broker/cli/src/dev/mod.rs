@@ -248,7 +248,7 @@ fn announce(plan: &Plan, nodes: &Nodes) {
         ));
     }
     if let Some(mqtts) = plan.nodes.first().and_then(|node| node.mqtts) {
-        let ca = plan::shell_word(&plan.certs.join("ca.pem").to_string_lossy());
+        let ca = flotte_api::output::shell_word(&plan.certs.join("ca.pem").to_string_lossy());
         text.push_str(&format!(
             "\nThe nodes use mutual TLS. For a client with TLS, use: -p {} --cafile {ca}\n",
             mqtts.port()

@@ -8,6 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use flotte_api::output::shell_word;
+
 use super::{Arguments, DevError};
 use crate::dev_certs;
 
@@ -284,15 +286,6 @@ pub fn program() -> String {
         _ => below.to_owned(),
     });
     shell_word(&below.unwrap_or(here).to_string_lossy())
-}
-
-pub fn shell_word(word: &str) -> String {
-    let plain = |char: char| char.is_ascii_alphanumeric() || "-_./:=,@".contains(char);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
 }
 
 /// A new directory for this process alone.

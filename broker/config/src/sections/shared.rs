@@ -46,9 +46,13 @@ section! {
         /// the NAME in `$share/NAME/FILTER`, and may have the wildcards `*` and `?`. Other queues get lanes if the cluster has more
         /// nodes than `cluster.replication_factor`, and their first durable member takes at least 16 messages at a time.
         /// Lanes keep the order of each publisher, but not the order between publishers. The limits of the queue apply to each
-        /// lane. An existing queue never changes, and with "sticky" no queue has lanes.
+        /// lane. With "sticky", no queue has lanes.
         lanes: Vec<String> = Vec::new();
-        /// The shared subscriptions whose new queue never gets lanes, in the same form. It overrules `lanes`.
+        /// A queue without lanes gets them when the cluster has had more nodes than `cluster.replication_factor` for this long, if
+        /// each of its durable members would have begun a queue with lanes. A queue from a backup, or from before 0.6.0, waits for
+        /// `flotte ctl shares lanes`. 0: all queues wait for that. Use the same value on all nodes.
+        lanes_after_s: u64 = 600, in 0..=315_360_000;
+        /// The shared subscriptions whose queue never gets lanes, in the same form. It overrules `lanes`.
         no_lanes: Vec<String> = Vec::new();
     }
 }

@@ -116,6 +116,7 @@ const GAUGES: &[(&str, &str)] = &[
     ("flotte_retained_coming_bytes", "Bytes that partly received messages will add to flotte_retained_bytes"),
     ("flotte_copies_queued", "Copies queued or in flight"),
     ("flotte_queues_nearly_full", "Queues above 80 % of their message or byte limit"),
+    ("flotte_unspread", "Kinds of work that more nodes do not make lighter; the status names them"),
     ("flotte_backlog_seconds_left", "Time until the first durable queue is full at its present growth; at most a day"),
     ("flotte_backlog_oldest_seconds", "Age of the oldest message in the durable queues of the groups that this node leads"),
     ("flotte_backlog_expiry_seconds_left", "Time until an offline session with queued messages expires, once that is near; otherwise a day"),

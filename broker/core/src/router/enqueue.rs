@@ -67,7 +67,8 @@ impl Matched {
         let shared = self
             .shares
             .iter()
-            .filter_map(move |one| one.queue_group(qos));
+            .filter_map(move |one| Some((one.queue_group(qos)?, one.entry.detour())))
+            .flat_map(|(group, home)| std::iter::once(group).chain(home));
         self.groups
             .iter()
             .filter_map(takes)

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Router;
+use super::share::detour::{Detouring, Entry};
 use super::share::node_choice::{Chooser, Criteria};
 use super::subscriptions::Target;
 
@@ -56,6 +57,7 @@ pub struct MatchedShare {
     pub members: SmallVec<[(NodeRef, ShareMembers); 2]>,
     /// The session group whose durable queue takes this publisher's messages. The flag is set if the group also queues QoS 0.
     pub queue: Option<(GroupId, bool)>,
+    pub entry: Entry,
 }
 
 /// This node's state for publishing to one shared subscription.
@@ -67,6 +69,7 @@ pub struct Share {
     pub(super) text: Bytes,
     /// Last in the lock order, and held for one choice only.
     pub(super) chooser: Mutex<Chooser>,
+    pub(super) detouring: Mutex<Detouring>,
 }
 
 impl Share {
@@ -245,6 +248,9 @@ impl Router {
             queue: target
                 .queue_route
                 .map(|queue_route| queue_route.queue_of(publisher.as_bytes())),
+            entry: target.queue_route.map_or(Entry::Direct, |queue_route| {
+                Entry::of(queue_route, publisher, &self.cluster)
+            }),
         }
     }
 

@@ -96,6 +96,8 @@ pub struct Router {
     /// The shared subscriptions that this node publishes to. Before the map grows, entries that no publisher has cached are
     /// removed.
     shares: Mutex<HashMap<SubscriptionFilter, Arc<Share>, RandomState>>,
+    /// The shares whose messages have lately taken a detour.
+    detours: Mutex<Vec<Arc<Share>>>,
     /// Local members of shared subscriptions that have a durable queue.
     consumers: Mutex<Consumers>,
     fetched: share::FetchedBytes,
@@ -154,6 +156,7 @@ impl Router {
             lanes: share::LaneChoice::new(&config.shared),
             durability: config.durability.clone(),
             shares: Mutex::default(),
+            detours: Mutex::default(),
             consumers: Mutex::default(),
             fetched: share::FetchedBytes::default(),
             buffer_grants: BufferGrants::default(),

@@ -40,6 +40,8 @@ pub enum Full {
     Link(NodeRef, SizeClass),
     /// The queue to a session group, for one size class.
     Group(GroupId, SizeClass),
+    /// The message is held until this home group of a shared queue has answered the earlier ones.
+    Detour(GroupId),
 }
 
 impl Router {
@@ -55,6 +57,7 @@ impl Router {
                     Full::Group(group, class) => {
                         cluster.group_capacity(group, class, patience).await
                     }
+                    Full::Detour(home) => _ = cluster.flush_messages(home, Bytes::new()).await,
                 }
             });
             futures::future::join_all(each).await;
@@ -159,9 +162,8 @@ impl Router {
         self.enqueue_in_groups(message, matched, for_groups, &mut outcome.full);
         for share in &matched.shares {
             if let Some(group) = share.queue_group(message.route_qos()) {
-                if let Some(class) = self.enqueue_shared(message, share, group, for_groups) {
-                    outcome.full.push(Full::Group(group, class));
-                }
+                let full = self.enqueue_shared(message, share, group, for_groups);
+                outcome.full.extend(full);
                 continue;
             }
             if let Some((pushed, node)) = self.publish_to_share(message, share, completion) {

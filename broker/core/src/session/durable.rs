@@ -124,6 +124,16 @@ impl Durable {
         })
     }
 
+    /// Moves a subscription to the wide block if that is free. Added lanes would leave it few ids for each lane.
+    pub fn widen_id_block(&self, filter: &SubscriptionFilter) -> IdBlock {
+        let wide = IdBlock::choose_wide(key_of(&filter.to_string()), std::iter::empty());
+        let mut blocks = self.id_blocks.lock();
+        if blocks.values().all(|one| one.number() != wide.number()) {
+            blocks.insert(filter.clone().compact(), wide);
+        }
+        blocks.get(filter).copied().unwrap_or(wide)
+    }
+
     /// Takes over the block that was stored with a subscription, if any.
     pub fn restore_id_block(&self, filter: &SubscriptionFilter, number: u32) {
         if let Some(block) = IdBlock::stored(key_of(&filter.to_string()), number) {

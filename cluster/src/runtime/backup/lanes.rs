@@ -53,6 +53,7 @@ impl RestoredLanes {
                 count: lanes.count,
                 generation: 0,
                 home: group == lanes.home,
+                added: false,
             });
             (
                 group,

@@ -206,17 +206,27 @@ fn unbroken(watch: Option<Watch>) -> Result<Watch, &'static str> {
     watch.ok_or("its replica could not follow the group's changes")
 }
 
+/// The added lanes wait for a second run of pages.
 fn next_page(machine: &GroupMachine, held: &mut Held) -> Result<BackupResponse, String> {
-    let captured = std::mem::take(&mut held.captured);
-    let retained = std::mem::take(&mut held.retained).into_iter();
     let group = machine.group();
     let all = || {
+        let mut captured = std::mem::take(&mut held.captured);
+        if !std::mem::replace(&mut held.has_paged, true) {
+            held.captured = Vec::from_iter(captured.extract_if(.., |one| one.is_added_lane()));
+        }
+        let retained = std::mem::take(&mut held.retained).into_iter();
         let queues = records_of(captured).map(move |record| Ok(placed(record?, group)));
         Box::new(retained.flat_map(retained_records).chain(queues)) as Records
     };
     let records = held.records.get_or_insert_with(all);
+    let records = page(records, machine.time()).map_err(|error| error.to_string())?;
+    let has_added_lanes = records.is_empty() && !held.captured.is_empty();
+    if has_added_lanes {
+        held.records = None;
+    }
     Ok(BackupResponse {
-        records: page(records, machine.time()).map_err(|error| error.to_string())?,
+        records,
+        has_added_lanes,
         ..BackupResponse::default()
     })
 }

@@ -191,6 +191,7 @@ impl Restorer {
                 .into(),
                 version,
                 lanes: self.loaded_lanes(group, &record).await?,
+                added: 0,
             };
             let filters = filters.into_iter();
             let filters = filters.filter(|filter| !devices.leads_to(filter, group));

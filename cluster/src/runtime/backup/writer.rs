@@ -7,7 +7,7 @@
 //!
 //! If a session gives a job back to its shared queue meanwhile, both copies may hold it. That is rare, so the rounds begin again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -246,12 +246,17 @@ impl Writer {
                 records => send(&records).await?,
             }
         }
-        for group in self.incarnation.groups() {
-            loop {
-                match self.ask(group, Step::Page, Vec::new()).await?.records {
-                    records if records.is_empty() => break,
-                    records => send(&records).await?,
+        let mut groups = VecDeque::from_iter(self.incarnation.groups());
+        while let Some(group) = groups.pop_front() {
+            let last = loop {
+                match self.ask(group, Step::Page, Vec::new()).await? {
+                    page if page.records.is_empty() => break page,
+                    page => send(&page.records).await?,
                 }
+            };
+            if last.has_added_lanes {
+                groups.push_back(group);
+                continue;
             }
             // The copy expires if this is lost.
             let _ = self.ask(group, Step::End, Vec::new()).await;

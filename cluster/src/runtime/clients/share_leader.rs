@@ -33,6 +33,8 @@ use crate::runtime::node::Node;
 
 /// How often offline members and routes are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often a shut lane asks its home group while a member waits.
+const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The maximum number of members in one request to another node.
 const ASKED_MAX: usize = 500;
 /// The maximum number of shares whose lanes are being mended at a time.
@@ -49,7 +51,8 @@ struct InFlight {
 
 impl GroupLeader {
     pub async fn run_shares(self) {
-        let mut look = tick::interval(LOOK_EVERY);
+        let (mut look, mut ask) = (tick::interval(LOOK_EVERY), tick::interval(ASK_EVERY));
+        let mut has_shut_lanes = false;
         let (answered, mut answers) = mpsc::channel(2 * MOVES_MAX);
         let mut in_flight = InFlight {
             duties: ShareDuties::default(),
@@ -82,7 +85,13 @@ impl GroupLeader {
                 },
                 Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
                 Some(_) = ending.next() => {}
+                _ = ask.tick(), if leads && has_shut_lanes => {
+                    let awaited = self.awaited_lanes().into_iter().flatten();
+                    let awaited = awaited.filter(|share| mended.len() < MENDED_MAX && mended.insert(share.clone()));
+                    mending.extend(awaited.map(|share| self.follow_home(share)));
+                }
                 _ = look.tick() => if leads {
+                    has_shut_lanes = self.awaited_lanes().is_some();
                     ending.extend(ending.is_empty().then(|| self.end_orphaned_lanes()));
                     self.end_former(&mut in_flight);
                     self.end_unused();
@@ -90,6 +99,8 @@ impl GroupLeader {
                     let mut begins = |share: &Bytes| mended.len() < MENDED_MAX && mended.insert(share.clone());
                     let unrouted = self.set_missing().into_iter().filter(|(share, _)| begins(share));
                     mending.extend(unrouted.map(|(share, route)| self.route_lanes(share, route)));
+                    let begun = self.check_growth().into_iter().filter(&mut begins);
+                    mending.extend(begun.map(|share| self.cut(share)));
                     let doubtful = self.check_lanes().into_iter().filter(begins);
                     mending.extend(doubtful.map(|share| self.follow_home(share)));
                 },

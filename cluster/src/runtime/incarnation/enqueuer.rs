@@ -239,6 +239,16 @@ impl Enqueuer {
         Ok(self.proposers.session(group, empty).await?.0)
     }
 
+    pub fn full_queue_to(&self, group: GroupId) -> Option<SizeClass> {
+        let lines = self.lines.lock();
+        if lines.is_full() {
+            return Some(SizeClass::Large);
+        }
+        let is_dropping = lines.silent.contains(&group);
+        drop(lines);
+        (!is_dropping && self.proposers.messages(group)?.is_full()).then_some(SizeClass::Main)
+    }
+
     /// Resolves when a queue to a session group takes messages again.
     pub async fn capacity(&self, group: GroupId, class: SizeClass) {
         match (class, self.proposers.messages(group)) {

@@ -37,6 +37,9 @@ fn check(command: &Command) -> Result<(), String> {
         Command::SetLane(order) => {
             check_share(&order.share.as_ref().ok_or("SetLane without a share")?.share)
         }
+        Command::AddLanes(add) if add.cut.is_none() && add.count < 2 => {
+            Err("AddLanes with fewer than two lanes".into())
+        }
         Command::Restore(restore) => check::command(restore),
         _ => Ok(()),
     }
@@ -84,6 +87,7 @@ fn required_level(command: &Command) -> FeatureLevel {
         }
         Command::DeviceRetain(_) | Command::DeviceSubscribe(_) => FeatureLevel::DEVICE_TOPICS,
         Command::AskLane(_) | Command::SetLane(_) | Command::AskKey(_) => FeatureLevel::LANES,
+        Command::AddLanes(_) => FeatureLevel::ADDED_LANES,
         Command::OrderTopic(_) => FeatureLevel::ORDERED_MESSAGES,
         Command::BeginPresence(_) | Command::PresenceDone(_) => FeatureLevel::PRESENCE,
         Command::AdvanceLane(_) => FeatureLevel::SINKS,

@@ -28,15 +28,19 @@ impl GroupMachine {
     /// [`GroupState::wanted_lanes`] of all groups.
     pub fn recover_lanes(&self, group: GroupId, groups: u32, orders: &[SetLane]) {
         let state = &mut *self.state.write();
-        let index = state.index;
+        let (index, now_ms) = (state.index, state.time_ms);
         for mut order in orders.iter().cloned() {
             let Some(head) = &mut order.share else {
                 continue;
             };
             let home = GroupId::of(&head.share, groups) == group;
             if let Some(lane) = head.lane.filter(|lane| home || lane.count >= group.0) {
-                head.lane = Some(ShareLane { home, ..lane });
-                state.sessions.shares_mut().0.open_lane(&order, index);
+                let (lane, shares) = (ShareLane { home, ..lane }, state.sessions.shares_mut().0);
+                head.lane = Some(lane);
+                if home {
+                    shares.recover_home(&head.share, lane, now_ms);
+                }
+                shares.open_lane(&order, index);
             }
         }
     }

@@ -25,8 +25,14 @@ pub(super) struct EndedQueues {
 }
 
 impl MetaState {
-    /// Sets or withdraws the route to the queue of a share, unless that is outdated. Returns `true` if the route changed.
-    pub(super) fn set_queue_route(&mut self, share: &SubscriptionFilter, new: QueueRoute) -> bool {
+    /// Sets or withdraws the route to the queue of a share, unless that is outdated. `added` is the generation of added lanes, or 0.
+    /// Returns `true` if the route changed.
+    pub(super) fn set_queue_route(
+        &mut self,
+        share: &SubscriptionFilter,
+        mut new: QueueRoute,
+        added: u64,
+    ) -> bool {
         let Some(name) = &share.share else {
             return false;
         };
@@ -34,7 +40,11 @@ impl MetaState {
             return false;
         }
         let known = self.routes.queue_route(name, &share.filter);
+        let grown = known.filter(|one| one.lacks_lanes(new.version, added));
+        new.version = grown.map_or(new.version, |one| one.version);
         let ended = match new.wants {
+            // No queue has ended, but the home group knows the keys of earlier messages.
+            _ if grown.is_some() => Some((0, grown)),
             Wants::Nothing => Some((new.version, known.filter(|one| one.version <= new.version))),
             // The route of the next queue may come before the withdrawal.
             _ => known

@@ -64,6 +64,7 @@ impl MetaMachine {
                 wants,
                 version: index,
                 index,
+                added_ms: 0,
             };
             match &share {
                 None => routes.set_group(&filter, group, wants, index, index),

@@ -33,7 +33,7 @@ impl MetaState {
         route: SetGroupRoute,
         effects: &mut Effects,
     ) -> Result<Bytes, String> {
-        let queue_route = QueueRoute::of(&route, self.index);
+        let queue_route = QueueRoute::of(&route, self.index, self.time_ms);
         let QueueRoute { wants, version, .. } = queue_route;
         let filter = parse_filter(route.filter)?;
         let group = GroupId(route.group);
@@ -50,7 +50,7 @@ impl MetaState {
             share: Some(parse_share_name(name)?),
             filter,
         };
-        if self.set_queue_route(&share, queue_route) {
+        if self.set_queue_route(&share, queue_route, route.added) {
             effects.routes.push(share.filter.clone());
             effects.share_changes.push(share);
         }

@@ -345,6 +345,7 @@ impl Routes {
                             wants,
                             version,
                             index,
+                            added_ms: route.added_ms,
                         },
                     )
                 }
@@ -430,6 +431,7 @@ impl FilterRoutes {
             group: route.group.0,
             share: None,
             lanes: 0,
+            added_ms: 0,
             wants: route.wants.into(),
             version: route.version,
             index: route.index,

@@ -66,18 +66,27 @@ pub struct QueueRoute {
     pub version: u64,
     /// The meta index that set the route.
     pub index: u64,
+    /// The state time at which the route got lanes that the queue had not begun with, or 0.
+    pub added_ms: u64,
 }
 
 impl QueueRoute {
-    /// The route that a command sets at this meta index.
-    pub(super) fn of(route: &SetGroupRoute, index: u64) -> Self {
+    /// The route that a command sets at this meta index and state time.
+    pub(super) fn of(route: &SetGroupRoute, index: u64, now_ms: u64) -> Self {
         let (home, count) = (GroupId(route.group), route.lanes);
         Self {
             lanes: Lanes { home, count },
             wants: route.wants(),
             version: route.version,
             index,
+            added_ms: if route.added > 0 { now_ms.max(1) } else { 0 },
         }
+    }
+
+    /// Tells whether this route leads to a queue that has since got the lanes of generation `added`. After a recovery or a restore,
+    /// its version may be above that of the queue.
+    pub fn lacks_lanes(self, version: u64, added: u64) -> bool {
+        added > 0 && self.lanes.count == 0 && (version..=added).contains(&self.version)
     }
 
     /// The group that takes the messages of a publisher, and whether it also takes QoS 0.
@@ -154,7 +163,10 @@ impl Shares {
         let is_older = match wants {
             // A withdrawal covers only the routes up to its own version.
             Wants::Nothing => known.is_none_or(|known| known.version > version),
-            _ => known.is_some_and(|known| known.version >= version),
+            // Added lanes leave the version as it is.
+            _ => known.is_some_and(|known| {
+                (known.version, known.lanes.count > 0) >= (version, new.added_ms > 0)
+            }),
         };
         if !is_older {
             share.queue_route = (wants != Wants::Nothing).then_some(new);
@@ -218,6 +230,7 @@ impl Shares {
                 wants: queue_route.wants.into(),
                 version: queue_route.version,
                 index: queue_route.index,
+                added_ms: queue_route.added_ms,
             })
         })
     }

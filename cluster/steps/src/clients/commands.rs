@@ -45,6 +45,7 @@ pub fn set_group_route(filter: &SubscriptionFilter, group: GroupId, wants: Group
         wants: wants.wants,
         version: wants.version,
         lanes: wants.lanes,
+        added: wants.added,
     })
 }
 
@@ -59,8 +60,9 @@ pub fn group_route(
         return routes.index_serving(&filter.filter, group, &wants);
     };
     let queue_route = routes.queue_route(share, &filter.filter)?;
-    (queue_route.lanes.home == group && queue_route.version >= wants.version)
-        .then_some(queue_route.index)
+    let is_recent = queue_route.version >= wants.version
+        && !queue_route.lacks_lanes(wants.version, wants.added);
+    (queue_route.lanes.home == group && is_recent).then_some(queue_route.index)
 }
 
 fn encode(filter: &SubscriptionFilter) -> (Option<Bytes>, Bytes) {

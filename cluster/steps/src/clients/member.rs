@@ -8,7 +8,8 @@ use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{
-    Fate, GroupWants, JoinShare, JoinShareReply, QueueLimits, ShareLane, ShareStrategy, Wants,
+    Fate, GroupWants, JoinShare, JoinShareReply, LaneWish, QueueLimits, ShareLane, ShareStrategy,
+    Wants,
 };
 
 use super::acks::QueueKey;
@@ -39,6 +40,7 @@ pub struct ShareTerms {
     pub strategy: ShareStrategy,
     /// The number of lanes of the queue, if this join creates it.
     pub lanes: u32,
+    pub lane_wish: LaneWish,
     /// How many packet ids the member has for this subscription.
     pub ids: u32,
 }
@@ -73,6 +75,9 @@ impl ShareTerms {
             turn: 0,
             ..JoinShare::default()
         };
+        if level >= FeatureLevel::ADDED_LANES {
+            join.set_lane_wish(self.lane_wish);
+        }
         super::legacy::fit_join(&mut join, self.strategy, level);
         join
     }
@@ -101,7 +106,7 @@ pub fn withdrawal_of_lanes(
     let nothing = GroupWants {
         wants: Wants::Nothing.into(),
         version: reply.ended_below.checked_sub(1)?,
-        lanes: 0,
+        ..GroupWants::default()
     };
     (queue_route.lanes.count > 0).then(|| set_group_route(filter, queue_route.lanes.home, nothing))
 }

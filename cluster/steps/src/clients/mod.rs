@@ -7,6 +7,7 @@ pub mod announcements;
 pub mod backlogs;
 pub mod budget;
 pub mod commands;
+pub mod detour;
 pub mod fitting;
 pub mod intake;
 pub mod kicks;

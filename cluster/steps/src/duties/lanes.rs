@@ -3,11 +3,38 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
-use flotte_cluster_state::group::{GroupState, parse_filter};
-use flotte_cluster_state::meta::Routes;
+use flotte_cluster_state::group::{GroupState, Growing, parse_filter};
+use flotte_cluster_state::meta::{MetaState, Routes};
+use flotte_proto::AddLanes;
 use flotte_proto::meta_command::Command;
 
 use super::shares::withdrawal;
+
+/// The most queues that begin to get lanes at one check. All their members join again.
+const ADDED_MAX: usize = 16;
+
+/// The queues of this home group that get lanes by themselves now. More nodes than replicas must have been Up for `after_ms`, so the
+/// replacement of a node changes nothing.
+pub fn due_lanes(
+    state: &GroupState,
+    meta: &MetaState,
+    now_ms: u64,
+    after_ms: u64,
+) -> Vec<AddLanes> {
+    let (settings, members) = (meta.settings(), meta.members().values());
+    let lasting = members.filter(|one| one.up && !one.leaving && now_ms >= one.since_ms + after_ms);
+    if lasting.count() <= settings.replication_factor as usize || settings.session_groups < 2 {
+        return Vec::new();
+    }
+    let lacking = state.sessions().shares().lacking_lanes();
+    let due = lacking.filter(|(_, growing)| *growing == Growing::Automatic);
+    let commands = due.take(ADDED_MAX).map(|(text, _)| AddLanes {
+        share: text.to_owned().into(),
+        count: settings.session_groups,
+        cut: None,
+    });
+    commands.collect()
+}
 
 /// The shares whose home groups must be asked: the group has a lane without members or without a route, or a route without a lane.
 pub fn doubtful(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Bytes> {
@@ -67,6 +94,7 @@ mod tests {
             wants,
             version,
             index: 1,
+            added_ms: 0,
         };
         routes.set_queue_route(&filter.share.unwrap(), &filter.filter, queue_route)
     }

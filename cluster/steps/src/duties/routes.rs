@@ -171,6 +171,7 @@ fn difference(
         filter: text,
         share: None,
         lanes: 0,
+        added: 0,
         wants: wants.into(),
         version: version_here,
     })

@@ -175,7 +175,7 @@ pub fn withdrawal(group: GroupId, share: &str, state: &GroupState) -> Option<Com
     let nothing = GroupWants {
         wants: Wants::Nothing.into(),
         version: state.index(),
-        lanes: 0,
+        ..GroupWants::default()
     };
     Some(set_group_route(&filter, group, nothing))
 }

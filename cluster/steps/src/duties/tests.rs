@@ -346,6 +346,7 @@ fn a_route_from_before_a_subscription_does_not_serve_it() {
                 wants,
                 version,
                 lanes: 0,
+                added: 0,
             },
         )
     });

@@ -1,4 +1,5 @@
 //! Runs the simulation with the [load](super::broker::jobs) for QoS 2 and shared subscriptions. With odd seeds, queues have lanes.
+//! With every fourth seed, they get lanes during the faults.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use flotte_cluster_base::level::FeatureLevel;
 
 use super::broker::jobs::client::{CLIENTS, Client};
+use super::world::net::MS;
 use super::world::run::{Outcome, World};
 use super::{LINES_MAX, number};
 
@@ -17,6 +19,9 @@ fn simulate(seed: u64, traced: bool) -> Outcome {
     ctx.oracle.jobs.is_on = true;
     ctx.oracle.jobs.has_lanes = seed % 2 == 1;
     ctx.oracle.jobs.is_newest = seed % 4 < 2;
+    ctx.oracle.jobs.grows_at = seed
+        .is_multiple_of(4)
+        .then(|| ctx.rng.range(1_000, 8_000) * MS);
     // Levels before lanes keep neither the packet ids nor the topics of a member.
     let level = match ctx.oracle.jobs.is_newest {
         true => FeatureLevel::KNOWN,

@@ -1,5 +1,6 @@
 //! The queue of a shared subscription with a lane in each session group.
 
+mod added;
 mod ends;
 mod members;
 mod silent;

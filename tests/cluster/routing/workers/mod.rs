@@ -43,6 +43,21 @@ fn any_mix_of_workers_gets_each_job() {
     }
 }
 
+#[test]
+fn any_mix_of_workers_goes_on_while_its_queues_get_lanes() {
+    for mut random in seeds(if crate::large::is_long() { 25 } else { 2 }) {
+        let mut plans = std::iter::repeat_with(|| Plan::draw(&mut random));
+        let plan = plans.find(Plan::grows).unwrap();
+        block_on(async {
+            let mut run = Run::start(plan, None).await;
+            for step in [Step::AddWorker, Step::Publish(100), Step::AddLanes] {
+                run.step(step, &mut random).await;
+            }
+            walk(run, &mut random).await;
+        });
+    }
+}
+
 /// The first workers are durable, because 0.4.0 drops unsent QoS 2 jobs of clean ones.
 #[test]
 #[ignore = "builds 0.4.0: tests/run --long runs it"]

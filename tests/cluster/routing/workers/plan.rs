@@ -43,6 +43,8 @@ pub enum Step {
     SetSpeed(Speed),
     /// One worker is fast, and gets all jobs that the others were not sent.
     Drain,
+    /// The queues get lanes, unless they have them.
+    AddLanes,
     AddWorker,
     CutWorker,
     /// A worker connects again while its connection is open, or after it has ended.
@@ -84,6 +86,11 @@ impl Plan {
         self.strategy.starts_with("hash") || self.strategy == "sticky"
     }
 
+    /// Whether the queues begin without lanes, and may get them.
+    pub fn grows(&self) -> bool {
+        self.lanes == 0 && self.nodes <= 3 && self.strategy != "sticky"
+    }
+
     pub fn draw_step(&self, random: &mut StdRng) -> Step {
         use Step::*;
         let mut steps = vec![
@@ -95,6 +102,7 @@ impl Plan {
             Drain,
         ];
         steps.extend([Speed::Fast, Speed::Slow(5)].map(SetSpeed));
+        steps.extend(self.grows().then_some(AddLanes));
         // With affinity, a hung worker loses its topics, and a very slow one holds them up.
         if !self.has_affinity() {
             steps.extend([Speed::Slow(2_000), Speed::Hung].map(SetSpeed));

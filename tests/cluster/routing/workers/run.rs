@@ -80,6 +80,13 @@ impl Run {
                 self.wake(at, node).await;
                 self.await_all_sent().await;
             }
+            Step::AddLanes => {
+                for filter in self.filters() {
+                    let admin = self.cluster.nodes[node].admin();
+                    let (said, code) = ctl(admin, &["shares", "lanes", &filter]);
+                    assert_eq!(code, Some(0), "{said}");
+                }
+            }
             Step::AddWorker => {
                 let slowest = if self.plan.has_affinity() { 5 } else { 2_000 };
                 let speed = one_of(random, &[Speed::Fast, Speed::Slow(slowest)]);
@@ -212,11 +219,12 @@ fn cluster_of(plan: Plan, program: Option<&Path>) -> Cluster {
     } else {
         "NO_LANES"
     };
+    let name = if plan.grows() { "other" } else { "g" };
     let nodes = launches(plan.nodes).into_iter().map(|launch| {
         let launch = steady(launch)
             .env("FLOTTE_CONFIG", file.display())
             .env("FLOTTE_CLUSTER__SESSION_GROUPS", plan.lanes.max(8))
-            .env(&format!("FLOTTE_SHARED__{lanes}"), "g")
+            .env(&format!("FLOTTE_SHARED__{lanes}"), name)
             .env("FLOTTE_SHARED__STRATEGY", plan.strategy);
         program
             .into_iter()

@@ -2,6 +2,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod bans;
+pub(crate) mod lanes;
 pub(crate) mod sessions;
 pub(crate) mod shares;
 pub(crate) mod stored_queues;

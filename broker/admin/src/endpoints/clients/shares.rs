@@ -147,6 +147,7 @@ fn of_queue(group: GroupId, queue: ShareQueue, age_ms: u64) -> Share {
         full_in_s: None,
         durable: true,
         lanes: lane.into_iter().collect(),
+        old_jobs: queue.old_jobs,
         members: Vec::new(),
     }
 }
@@ -177,6 +178,7 @@ fn of_members(shared: &Shared, node: &str, filter: String) -> Share {
 fn add_lanes(share: &mut Share, other: Share) {
     if other.lanes.iter().any(|lane| lane.home) {
         (share.connected, share.away) = (other.connected, other.away);
+        share.old_jobs = other.old_jobs;
     }
     for lane in other.lanes {
         match share
@@ -203,6 +205,8 @@ impl Listed for Share {
         let mut members = std::mem::take(&mut self.members);
         members.append(&mut other.members);
         match (self.durable, other.durable) {
+            // A replica may not know yet that the queue has got lanes.
+            (true, true) if self.lanes.is_empty() && !other.lanes.is_empty() => *self = other,
             (true, true) if !self.lanes.is_empty() => add_lanes(self, other),
             (true, _) => self.dropped = self.dropped.max(other.dropped),
             (false, true) => *self = other,

@@ -32,7 +32,7 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
         limit_bytes: flotte_config::memory::total(),
         high_water_bytes: context.shared.admission.config().high_water(),
     };
-    Json(status_model(
+    let mut model = status_model(
         &status,
         clients as u64,
         context.shared.departures.reason().is_some(),
@@ -40,7 +40,9 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
         memory,
         outlook.budget(&context.shared),
         outlook.first_limit(),
-    ))
+    );
+    model.unspread = context.vitals.unspread.all();
+    Json(model)
 }
 
 fn status_model(
@@ -87,6 +89,7 @@ fn status_model(
         survives: Losses::of(status).map(|losses| losses.model()),
         first_limit,
         moving_groups: status.moving.iter().map(|id| id.0).collect(),
+        unspread: Vec::new(),
     }
 }
 

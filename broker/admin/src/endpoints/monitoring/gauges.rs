@@ -102,6 +102,7 @@ pub(crate) fn backlogs(context: &Context) {
     gauge!("flotte_backlog_memory_max_bytes").set(budget.memory_max as f64);
     gauge!("flotte_backlog_disk_bytes").set(budget.disk_bytes as f64);
     gauge!("flotte_backlog_disk_max_bytes").set(budget.disk_max as f64);
+    gauge!("flotte_unspread").set(context.vitals.unspread.all().len() as f64);
     let findings = context.vitals.outlook.own();
     let of_queues = findings.urgent.iter().filter_map(|one| one.full_in_s);
     let of_budget = findings

@@ -24,7 +24,7 @@ use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest, Ski
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
 use flotte_api::status::{SessionGroup, Status};
 use flotte_api::subscriptions::{
-    Receiver, ReceiversQuery, Routes, Share, Subscription, SubscriptionsQuery,
+    NewLanes, Receiver, ReceiversQuery, Routes, Share, Subscription, SubscriptionsQuery,
 };
 use flotte_api::users::{SetRole, SetUser, User, UserBatch, UserBatchResult, UserRole, UsersQuery};
 use flotte_api::why::{AclTest, AclTestQuery, Why, WhyQuery};
@@ -188,6 +188,11 @@ fn subscriptions(api: &mut Document) {
     api.add("GET /shares", "listShares", "Shared groups and their lag")
         .query::<PageQuery>()
         .ok::<Page<Share>>();
+    api.add("POST /shares/lanes", "addLanes", "Give a queue lanes")
+        .body::<NewLanes>()
+        .answer::<Share>(200, "The queue had lanes")
+        .answer::<Share>(202, "The queue gets lanes")
+        .errors(&[404, 409, 503, 504]);
     api.add("GET /receivers", "listReceivers", "Who would get a topic")
         .query::<ReceiversQuery>()
         .ok::<Page<Receiver>>();

@@ -67,6 +67,9 @@ pub(crate) fn text(status: &Status) -> String {
             fact("warning", warning.clone());
         }
     }
+    for one in &status.unspread {
+        fact("not spread", format!("{}. Run: {}", one.what, one.command));
+    }
     let mut text = problems(&status.problems);
     text.push_str(&facts.text());
     if status.may_be_old {

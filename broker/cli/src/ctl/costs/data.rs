@@ -216,6 +216,14 @@ pub fn of_forced_join(api: &Api) -> Costs {
     Ok(Vec::from_iter((!held.is_empty()).then(cost)))
 }
 
+/// The command itself reports a queue that does not exist.
+pub fn of_lanes(api: &Api, filter: &str) -> Costs {
+    let shares = all::<Share>(api, "/shares", &[])?.into_iter();
+    let plain = shares.filter(|one| one.filter == filter && one.durable && one.lanes.is_empty());
+    let cost = "lanes cannot be removed. They keep the order of each publisher, but none between publishers";
+    Ok(plain.map(|_| cost.to_owned()).collect())
+}
+
 /// Also looks for a subscription or a retained message that fits the pattern, because a misspelt pattern has none.
 pub fn of_pattern(api: &Api, text: &str) -> Costs {
     let known: Page<DeviceTopic> = api.get("/device-topics", &[])?;

@@ -141,8 +141,8 @@ impl Connection {
 
     /// Resolves when the session groups have the publishes of this connection, and all nodes its retained messages.
     fn enqueued(&self, routed: Option<Orphans>) -> BoxFuture<'static, ()> {
-        let (cluster, client) = (
-            self.worker.shared.cluster().clone(),
+        let (router, client) = (
+            self.worker.shared.router.clone(),
             self.session.client.clone(),
         );
         let (mut groups, routings) = (self.unflushed(), self.routings());
@@ -150,7 +150,7 @@ impl Connection {
             if let Some(routed) = routed {
                 groups.add(routed.await);
             }
-            let _ = groups.flush(cluster, client).await;
+            let _ = groups.flush(router, client).await;
             OptionFuture::from(routings).await;
         })
     }

@@ -1,13 +1,15 @@
 //! The session groups that may still have to commit messages of a connection. Messages and other commands reach a group on
 //! different streams. So a command that must not overtake the messages flushes the group first. A publish only sets a bit.
 
-use flotte_cluster::handle::{Cluster, Refused};
+use std::sync::Arc;
+
+use flotte_cluster::handle::Refused;
 use flotte_cluster::id::GroupId;
 use flotte_mqtt::{ClientId, QoS};
 use futures::future::try_join_all;
 
 use super::acks::bit_of;
-use crate::router::Matched;
+use crate::router::{Matched, Router};
 
 /// A set of session groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,14 +40,18 @@ impl Unflushed {
     /// Resolves when these groups have committed the messages of the client.
     pub(in crate::connection) async fn flush(
         self,
-        cluster: Cluster,
+        router: Arc<Router>,
         client: ClientId,
     ) -> Result<(), Refused> {
-        let all = (1..=u64::BITS).map(GroupId);
+        if self.is_empty() {
+            return Ok(());
+        }
+        let (cluster, all) = (router.cluster(), (1..=u64::BITS).map(GroupId));
         let flushes: Vec<_> = all
             .filter(|group| self.0 & bit_of(*group) != 0)
             .map(|group| cluster.flush_messages(group, client.as_bytes().clone()))
             .collect();
-        try_join_all(flushes).await.map(drop)
+        try_join_all(flushes).await?;
+        router.flush_detours(&client).await
     }
 }

@@ -122,8 +122,8 @@ impl Connection {
     }
 
     fn hold_behind(&mut self, groups: Unflushed, request: Held) {
-        let cluster = self.worker.shared.cluster().clone();
-        let flushed = groups.flush(cluster, self.session.client.clone());
+        let router = self.worker.shared.router.clone();
+        let flushed = groups.flush(router, self.session.client.clone());
         let held = flushed.map(|flushed| flushed.map_or_else(Held::Failed, |()| Held::Flushed));
         self.requests
             .get_or_insert_default()

@@ -2,7 +2,7 @@
 //! as its client accepts them. Messages that the member does not complete return to the queue.
 
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use flotte_auth::acl::Rules;
 use flotte_cluster::handle::{LaneId, QueueWatcher, QueuedCopy, ShareMembership};
@@ -23,7 +23,9 @@ pub(in crate::router) struct ShareConsumer {
     pub(super) session: Weak<Session>,
     pub(super) member: ShareMembership,
     /// Set for a durable session, whose packet ids outlive the connection.
-    pub(super) ids: Option<IdBlock>,
+    ids: Option<IdBlock>,
+    /// Replaces `ids` in a queue that has got lanes later.
+    pub(super) lane_ids: OnceLock<IdBlock>,
     pub(super) holding: Holding,
 }
 
@@ -36,6 +38,7 @@ pub(super) struct Assigned {
     pub bytes: usize,
     /// The QoS of the subscription. Rules go by it, not by that of the job.
     granted_qos: QoS,
+    packet_id: Option<PacketId>,
 }
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
@@ -64,11 +67,18 @@ impl ShareConsumer {
             session: Arc::downgrade(session),
             member,
             ids,
+            lane_ids: OnceLock::new(),
             holding: Holding::default(),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
         let is_newest = consumer.member.watch(Arc::downgrade(&watcher));
         is_newest.then_some(consumer)
+    }
+
+    /// The packet ids for a queue with this number of lanes.
+    pub(super) fn ids_for(&self, lanes: u32) -> Option<IdBlock> {
+        let lane_ids = self.lane_ids.get().filter(|_| lanes > 0);
+        lane_ids.copied().or(self.ids)
     }
 
     /// Reads the messages assigned to the member, and writes as many as the client accepts.
@@ -104,8 +114,11 @@ impl Assigned {
             .as_ref()
             .map_or(0, |one| one.held_bytes() as usize);
         consumer.router.fetched.add(&consumer.holding, bytes);
+        let ids = consumer.ids_for(lane.count);
+        let ids = ids.map(|ids| ids.of_lane(lane.group.0, lane.count));
         Assigned {
             consumer: Arc::clone(consumer),
+            packet_id: ids.map(|ids| ids.packet_id(copy.sequence)),
             lane,
             copy,
             bytes,
@@ -228,18 +241,7 @@ impl SharedCopy for Fetched {
     }
 
     fn packet_id(&self) -> Option<PacketId> {
-        let Assigned {
-            consumer,
-            lane,
-            copy,
-            ..
-        } = &self.job;
-        Some(
-            consumer
-                .ids?
-                .of_lane(lane.group.0, lane.count)
-                .packet_id(copy.sequence),
-        )
+        self.job.packet_id
     }
 
     fn is_stored(&self) -> bool {

@@ -1,8 +1,12 @@
-//! Decides whether a new queue of a shared subscription gets lanes.
+//! Decides whether the queue of a shared subscription gets lanes.
 
 use flotte_cluster::glob::Glob;
 use flotte_cluster::handle::WIDE_WINDOW_MIN;
+use flotte_cluster::wire::LaneWish;
 use flotte_config::shared::{Config, Strategy};
+use flotte_mqtt::topic::SubscriptionFilter;
+
+use crate::router::Router;
 
 /// The patterns of the names that always get lanes, and of those that never do.
 #[derive(Debug)]
@@ -24,12 +28,37 @@ impl LaneChoice {
         }
     }
 
-    /// `window` is that of the first durable member. With a small one, jobs would often wait at a busy member while another is idle.
-    pub(super) fn are_wanted(&self, name: &str, window: u16, has_spare_nodes: bool) -> bool {
-        let is_in = |globs: &[Glob]| globs.iter().any(|one| one.matches(name));
-        let are_useful = has_spare_nodes && u32::from(window) >= WIDE_WINDOW_MIN;
-        !is_in(&self.never) && (are_useful || is_in(&self.always))
+    /// With a small `window`, jobs would often wait at a busy member while another is idle.
+    pub(super) fn wish(&self, name: &str, window: u16) -> LaneWish {
+        let are_useful = u32::from(window) >= WIDE_WINDOW_MIN || is_in(&self.always, name);
+        if are_useful && self.allows(name) {
+            LaneWish::WantsLanes
+        } else {
+            LaneWish::WantsNoLanes
+        }
     }
+
+    /// Decides for a new queue. `window` is that of its first durable member.
+    pub(super) fn are_wanted(&self, name: &str, window: u16, has_spare_nodes: bool) -> bool {
+        self.wish(name, window) == LaneWish::WantsLanes
+            && (has_spare_nodes || is_in(&self.always, name))
+    }
+
+    fn allows(&self, name: &str) -> bool {
+        !is_in(&self.never, name)
+    }
+}
+
+impl Router {
+    /// Tells whether this node's configuration allows lanes for the queue of a shared subscription.
+    pub fn allows_lanes(&self, filter: &SubscriptionFilter) -> bool {
+        let name = filter.share.as_ref();
+        name.is_some_and(|name| self.lanes.allows(name.as_str()))
+    }
+}
+
+fn is_in(globs: &[Glob], name: &str) -> bool {
+    globs.iter().any(|one| one.matches(name))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@
 mod consumer;
 pub(super) mod dedup;
 mod delivery;
+pub(super) mod detour;
 mod fetched_bytes;
 pub(super) mod jobs;
 mod lanes;
@@ -229,6 +230,7 @@ impl Router {
             filter: filter.clone(),
             text: filter.to_string().into(),
             chooser: Mutex::default(),
+            detouring: Mutex::default(),
         });
         shares.insert(filter.clone(), Arc::clone(&share));
         share
@@ -241,8 +243,8 @@ impl Router {
         mut tried: Tried,
         mut round: Round,
     ) -> Option<(Pushed, NodeRef)> {
-        if let Some(group) = pick.queue_group() {
-            self.enqueue_pick(pick, group);
+        if let Some((group, entry)) = pick.queue() {
+            self.enter_queue(pick, group, entry);
             return None;
         }
         loop {

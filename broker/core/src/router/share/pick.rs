@@ -15,11 +15,12 @@ use flotte_otlp::Outcome;
 use parking_lot::Mutex;
 
 use super::Holder;
+use super::detour::{AtHome, Entry};
 use super::node_choice::{Round, Tried};
 use crate::metrics;
 use crate::router::completion::Completion;
 use crate::router::matched::{MatchedShare, Share};
-use crate::router::{ForGroups, Outgoing, Router};
+use crate::router::{ForGroups, Full, Outgoing, Router};
 use crate::session::{flush_dirty, now_ms};
 
 /// A message in flight to one member.
@@ -182,15 +183,15 @@ impl Pick {
     }
 
     /// Returns the session group whose durable queue takes this message, according to the current routes.
-    pub(super) fn queue_group(&self) -> Option<GroupId> {
+    pub(super) fn queue(&self) -> Option<(GroupId, Entry)> {
         if self.is_queue_gone.load(Ordering::Relaxed) {
             return None;
         }
-        let queue_route = self.router.cluster().queue_route(&self.share.filter);
-        let queue =
-            queue_route.map(|queue_route| queue_route.queue_of(self.message.publisher.as_bytes()));
-        let takes = |(_, all): &(GroupId, bool)| *all || self.message.route_qos() > QoS::AtMostOnce;
-        queue.filter(takes).map(|(group, _)| group)
+        let (cluster, publisher) = (self.router.cluster(), &self.message.publisher);
+        let queue_route = cluster.queue_route(&self.share.filter)?;
+        let (group, all) = queue_route.queue_of(publisher.as_bytes());
+        let takes = all || self.message.route_qos() > QoS::AtMostOnce;
+        takes.then(|| (group, Entry::of(queue_route, publisher, cluster)))
     }
 }
 
@@ -204,24 +205,26 @@ impl Drop for Pick {
 }
 
 impl Router {
-    /// Puts a message into the durable queue of a shared subscription. Returns the size class if the queue to the group is full.
+    /// Puts a message into the durable queue of a shared subscription. Returns what its publisher must wait for.
     pub(in crate::router) fn enqueue_shared(
         self: &Arc<Self>,
         message: &Outgoing,
         matched: &MatchedShare,
         group: GroupId,
         ForGroups { completion, origin }: ForGroups<'_>,
-    ) -> Option<SizeClass> {
+    ) -> Option<Full> {
         let mut message = message.compact();
         message.origin = origin;
         let pick = Pick::new(self, message, &matched.share, completion);
-        self.enqueue_pick(&pick, group)
+        self.enter_queue(&pick, group, matched.entry)
     }
 
+    /// Returns the size class if the queue to the group is full.
     pub(super) fn enqueue_pick(
         self: &Arc<Self>,
         pick: &Arc<Pick>,
         group: GroupId,
+        at_home: Option<AtHome>,
     ) -> Option<SizeClass> {
         let mut message = pick.message.publication(now_ms());
         if self.strategy == Strategy::HashClient
@@ -245,7 +248,14 @@ impl Router {
         let progress = completion.map(|completion| completion as Arc<dyn Progress>);
         let pick = Arc::clone(pick);
         let done = move |reply: EnqueueReply| {
+            let _at_home = at_home;
             span.end(Outcome::of_enqueue(&reply));
+            if reply.moved_to > 0 {
+                pick.router.note_detour(&pick.share, group);
+                pick.router
+                    .enqueue_pick(&pick, GroupId(reply.moved_to), None);
+                return;
+            }
             if reply.overtaken {
                 // The publisher has a newer connection, so the old connection gets no acknowledgement.
                 return crate::router::count_abandoned(1);

@@ -63,7 +63,14 @@ impl Router {
         // No window means that the client is not connected yet. It joins once it is connected.
         let window = session.output().lock().window()?;
         let lanes = self.lanes_for(filter, name.as_str(), window);
+        let lane_wish = self.lanes.wish(name.as_str(), window);
         let consumer = self.consumer(session, filter, lanes)?;
+        let route = self.cluster().queue_route(filter);
+        if let Some(stored) = session.stored()
+            && route.is_some_and(|route| route.added_ms > 0)
+        {
+            (consumer.lane_ids).get_or_init(|| stored.widen_id_block(filter));
+        }
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
@@ -106,8 +113,11 @@ impl Router {
             limits,
             strategy: strategy_of(self.strategy),
             lanes,
+            lane_wish,
             // A live session numbers its messages by itself.
-            ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
+            ids: consumer
+                .ids_for(lanes)
+                .map_or(u16::MAX.into(), IdBlock::ids),
         };
         Some(consumer.member.join(terms, added.rights))
     }

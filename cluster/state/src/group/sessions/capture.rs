@@ -10,7 +10,7 @@ use flotte_cluster_sinks::LaneId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{
     BackupCopy, BackupJob, BackupQueueSize, BackupQueued, BackupSession, BackupShare,
-    BackupSubscription, JobSource,
+    BackupSubscription, JobSource, ShareLane,
 };
 use foldhash::fast::RandomState;
 
@@ -164,6 +164,12 @@ impl FrozenSessions {
 }
 
 impl Captured {
+    /// Tells whether this is an added lane. Its messages must follow those of its home group.
+    pub fn is_added_lane(&self) -> bool {
+        let is_added = |lane: ShareLane| lane.added && !lane.home;
+        matches!(&self.head, Head::Share(share) if share.lane.is_some_and(is_added))
+    }
+
     /// `copies` replace the head of the queue.
     pub(super) fn of_share(
         share: BackupShare,

@@ -53,7 +53,7 @@ pub use queue::{PageSize, QueuedCopy};
 pub(super) use records::{FrozenSession, Reading, Written, take_large};
 use replays::Replays;
 pub use shares::{
-    Absent, Apply, MOVES, ShareQueue, Shares, Updates, WIDE_WINDOW_MIN, slot_of_publisher,
+    Absent, Apply, Growing, MOVES, ShareQueue, Shares, Updates, WIDE_WINDOW_MIN, slot_of_publisher,
 };
 pub use sink_lanes::LaneView;
 pub(super) use slots::Slots;

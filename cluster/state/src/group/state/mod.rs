@@ -257,7 +257,8 @@ impl GroupState {
                 return self.join_share(from, &join, effects).encode_to_vec().into();
             }
             Command::LeaveShare(leave) => self.leave_share(from, &leave, level, effects),
-            Command::AskLane(ask) => return encoded(&self.lane_order(&ask.share)),
+            Command::AskLane(ask) => return encoded(&self.ask_lane(&ask.share)),
+            Command::AddLanes(add) => return encoded(&self.add_lanes(&add)),
             Command::AskKey(ask) => return encoded(&self.ask_key(&ask)),
             Command::SetLane(order) => return encoded(&self.set_lane(&order, effects)),
             Command::OrderTopic(order) => return encoded(&self.order_topic(&order)),

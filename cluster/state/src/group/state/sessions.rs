@@ -121,7 +121,7 @@ impl GroupState {
             return overtaken();
         }
         if !share.is_empty() {
-            return self.enqueue_shared(&share, &message, key.as_ref(), effects);
+            return self.enqueue_shared(&share, &publisher, &message, key.as_ref(), effects);
         }
         // A retry of a rejected message is rejected too, so its key need not be stored.
         if let Some(to) = to.as_ref().filter(|to| to.connected)
@@ -231,6 +231,7 @@ impl GroupState {
                 wants: wanted.wants.into(),
                 version: wanted.version,
                 lanes: 0,
+                added: 0,
             });
             reply.wants.push(wanted);
         }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply, LeaveShare, Moved, OutboxKey,
-    Publication, SetLane, SetLaneReply, SettledSession,
+    AddLanes, AddLanesReply, AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply,
+    LeaveShare, Moved, OutboxKey, Publication, SetLane, SetLaneReply, SettledSession,
 };
 
 use super::{Effects, GroupState};
@@ -93,6 +93,22 @@ impl GroupState {
         self.sessions.shares().lane_order(share, index)
     }
 
+    pub(super) fn ask_lane(&mut self, share: &[u8]) -> SetLane {
+        SetLane {
+            gate: self.sessions.shares_mut().0.gate(share, self.time_ms),
+            ..self.lane_order(share)
+        }
+    }
+
+    pub(super) fn add_lanes(&mut self, add: &AddLanes) -> AddLanesReply {
+        if self.is_loading() {
+            return AddLanesReply::default();
+        }
+        let shares = self.sessions.shares_mut().0;
+        let result = shares.add_lanes(add, self.index, self.time_ms).into();
+        AddLanesReply { result }
+    }
+
     pub(super) fn set_lane(&mut self, order: &SetLane, effects: &mut Effects) -> SetLaneReply {
         let Some(head) = order.share.as_ref().filter(|_| !self.is_loading()) else {
             return SetLaneReply::default();
@@ -104,6 +120,11 @@ impl GroupState {
         let exists = shares.open_lane(order, self.index);
         if is_new {
             self.inherit_keys(text);
+        }
+        if let Some(gate) = order.gate.as_ref().filter(|_| exists) {
+            let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
+            shares.pass_gate(text, gate, &mut apply);
+            effects.add(apply.updates);
         }
         let has_ended = |progress| self.ended_shares.has_ended_at(&head.share, progress);
         let unassigned = order.unattended.is_some_and(has_ended);
@@ -169,12 +190,21 @@ impl GroupState {
     pub(super) fn enqueue_shared(
         &mut self,
         share: &[u8],
+        publisher: &[u8],
         message: &Publication,
         key: Option<&OutboxKey>,
         effects: &mut Effects,
     ) -> EnqueueReply {
+        let shares = self.sessions.shares();
         if key.is_some_and(|key| key.group & GOES_BACK != 0) {
             self.sessions.note_job_came_back();
+        } else if let Some(group) = shares.moved_to(share, publisher)
+            && key.is_none_or(|key| !shares.has_key(share, key))
+        {
+            return EnqueueReply {
+                moved_to: group.0,
+                ..EnqueueReply::default()
+            };
         }
         let (shares, mut apply) = self.sessions.apply_to_shares(self.time_ms);
         // A repeat must not go to another member.

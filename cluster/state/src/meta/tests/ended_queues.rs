@@ -20,6 +20,16 @@ impl Rig {
     }
 
     fn route_lanes(&mut self, filter: &str, wants: Wants, version: u64, lanes: u32) -> Option<u64> {
+        self.route_added(filter, wants, version, (lanes, 0))
+    }
+
+    fn route_added(
+        &mut self,
+        filter: &str,
+        wants: Wants,
+        version: u64,
+        (lanes, added): (u32, u64),
+    ) -> Option<u64> {
         let route = SetGroupRoute {
             group: 1,
             filter: filter.to_owned().into(),
@@ -27,6 +37,7 @@ impl Rig {
             wants: wants.into(),
             version,
             lanes,
+            added,
         };
         self.run(node(1, 1), Command::SetGroupRoute(route));
         let share = parse_filter(format!("$share/g/{filter}").into()).unwrap();
@@ -70,6 +81,26 @@ fn a_queue_that_begins_again_with_other_lanes_names_the_groups_that_know_its_key
     rig.route_queue("a", Wants::Nothing, 11);
     rig.route_queue("a", Wants::Reliable, 12);
     assert_eq!(former(&rig), [1]);
+}
+
+/// After a recovery, the route has a higher version than its queue.
+#[test]
+fn added_lanes_keep_the_version_of_the_route_and_leave_a_later_queue_alone() {
+    let share = parse_filter("$share/g/a".into()).unwrap();
+    let publisher = (0..)
+        .map(|id: u8| [id])
+        .find(|id| GroupId::of(id, 4).0 == 3);
+    for (routed, has_lanes) in [(5, true), (100, true), (102, false)] {
+        let mut rig = at(FeatureLevel::ADDED_LANES);
+        rig.route_lanes("a", Wants::Reliable, routed, 0);
+        assert_eq!(
+            rig.route_added("a", Wants::Reliable, 5, (4, 101)),
+            Some(routed)
+        );
+        rig.route_lanes("a", Wants::Reliable, routed, 0);
+        let former = rig.state.former_lanes(&share, &publisher.unwrap());
+        assert_eq!(former.contains(&GroupId(1)), has_lanes, "{routed}");
+    }
 }
 
 #[test]

@@ -151,7 +151,7 @@ impl Process {
         };
         if let Some(job) = job_of(&entry.message.payload) {
             ctx.oracle.jobs.counts.from_outbox += 1;
-            return self.route_job(ctx, job, Some(key), finish);
+            return self.repeat_job(ctx, job, key, finish);
         }
         let message = message_of(&entry.message.payload).expect("a simulated client sent it");
         ctx.oracle.will_sent(message, ctx.now);

@@ -191,6 +191,7 @@ impl Oracle {
                 | Session::Moved(_)
                 | Session::AskLane(_)
                 | Session::AskKey(_)
+                | Session::AddLanes(_)
                 | Session::SetLane(_)
                 | Session::Restore(_) => continue,
             };

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use flotte_cluster_state::group::GOES_BACK;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
@@ -24,6 +25,12 @@ pub struct Jobs {
     pub is_on: bool,
     /// New queues have a lane in each group.
     pub has_lanes: bool,
+    /// From this time on, existing queues get lanes.
+    pub grows_at: Option<u64>,
+    /// The connections that join again only for the added lanes, by share, client and epoch.
+    pub followers: BTreeSet<(Bytes, Bytes, u64)>,
+    /// The jobs that were sent before their queue got lanes. A repeat may have another packet id.
+    pub sent_without_lanes: BTreeSet<usize>,
     /// All nodes have the newest feature level from the start.
     pub is_newest: bool,
     all: Vec<Job>,
@@ -96,10 +103,12 @@ pub struct JobCounts {
     pub fair: u64,
     /// A leader has created or ended a lane.
     pub lanes_set: u64,
+    /// A home group has sent a job on to an added lane.
+    pub detoured: u64,
 }
 
 impl JobCounts {
-    pub fn named(&self) -> [(&'static str, u64); 16] {
+    pub fn named(&self) -> [(&'static str, u64); 17] {
         [
             ("qos2_received", self.qos2_received),
             ("repeats_elsewhere", self.repeats_elsewhere),
@@ -117,6 +126,7 @@ impl JobCounts {
             ("same_member", self.same_member),
             ("fair", self.fair),
             ("lanes_set", self.lanes_set),
+            ("detoured", self.detoured),
         ]
     }
 }
@@ -176,7 +186,12 @@ impl Jobs {
     pub fn committed(&mut self, commands: &[Command]) {
         for command in commands {
             match command {
-                Command::JoinShare(join) => self.disturb(&join.share),
+                Command::JoinShare(join) => {
+                    let member = (join.share.clone(), join.client.clone(), join.epoch);
+                    if !self.followers.contains(&member) {
+                        self.disturb(&join.share);
+                    }
+                }
                 Command::Offline(offline) => {
                     let moved = client_of(&offline.client).and_then(|one| self.moved.get(&one));
                     self.written.extend(moved.into_iter().flatten());
@@ -256,7 +271,7 @@ impl Jobs {
             // With several members, another one may have held the job in between.
             if is_owed && (filter.strategy.is_none() || filter.subscribers.len() == 1) {
                 counts.same_ids += u64::from(filter.strategy.is_some());
-                if id != *first_id || !dup {
+                if id != *first_id && !self.sent_without_lanes.contains(&number) || !dup {
                     return Err((
                         "packet id",
                         format!("it had {first_id}, and has {id} with DUP {dup}"),

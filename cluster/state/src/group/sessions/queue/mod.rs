@@ -260,6 +260,27 @@ impl Queue {
             .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
     }
 
+    /// The same for the messages that were never sent.
+    pub fn oldest_unsent_ms(&self) -> Option<u64> {
+        let mut unsent = self.sent_end.max(self.first)..self.head_end();
+        let oldest = unsent.find_map(|sequence| self.copy(sequence)?.message.as_ref());
+        oldest
+            .map(|message| message.since_ms())
+            .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
+    }
+
+    /// The number of messages that arrived until this state time. A chunk counts whole if its first message does.
+    pub fn count_until(&self, time_ms: u64) -> u64 {
+        let runs = self.segments().flat_map(|segment| segment.run.iter());
+        let resident = self.copies.iter().chain(runs);
+        let resident = resident.filter_map(|copy| copy.message.as_ref());
+        let parked = self.parked().iter().map(|one| &one.chunk.summary);
+        let chunks = parked.chain(self.segments().map(|segment| &segment.chunk.summary));
+        let chunks = chunks.filter(|chunk| chunk.oldest_ms <= time_ms);
+        resident.take_while(|one| one.since_ms() <= time_ms).count() as u64
+            + chunks.map(|chunk| chunk.copies).sum::<u64>()
+    }
+
     fn release(&mut self, message: Option<&Stored>, counts: &mut Counts) {
         if let Some(message) = message {
             self.bytes -= message.held_bytes();

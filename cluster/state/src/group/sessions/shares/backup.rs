@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_proto::{BackupMember, BackupShare, JoinShare, QueueLimits, ShareStrategy};
+use flotte_proto::{BackupMember, BackupShare, JoinShare, LaneGrowth, QueueLimits, ShareStrategy};
 
 use super::Shares;
 use super::member::{Member, Terms};
@@ -59,6 +59,9 @@ impl Shares {
         let entry = self.all.entry(text.into());
         let share = entry.or_insert_with(|| Share {
             lane: record.lane,
+            growth: (record.lane)
+                .filter(|lane| lane.added && !lane.home)
+                .map(|_| LaneGrowth::default()),
             ..Share::new(text, limits, index)
         });
         share.strategy = record.strategy.try_into().unwrap_or_default();
@@ -151,7 +154,8 @@ impl Share {
             members: members.collect(),
             strategy: strategy.into(),
             continued: self.other_lane().is_some(),
-            lane: self.lane,
+            // A restore then appends the lanes to the old jobs.
+            lane: self.lane.filter(|_| !self.has_old_jobs()),
             ..BackupShare::default()
         };
         (!head.members.is_empty()).then_some(head)

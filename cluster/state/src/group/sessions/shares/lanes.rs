@@ -7,6 +7,7 @@ use flotte_proto::{BackupMember, BackupShare, LaneProgress, SetLane, ShareLane};
 
 use super::share::Share;
 use super::{Apply, Shares};
+use crate::backup::message::lists;
 
 /// The most members that the home group names to a lane. Replies are state, so they must be small.
 const NAMED_MAX: usize = 16;
@@ -16,6 +17,24 @@ impl Shares {
     /// a later command of this entry creates has it as its generation.
     pub fn lane_order(&self, text: &[u8], index: u64) -> SetLane {
         self.order(text, index, NAMED_MAX)
+    }
+
+    /// The orders that create the added lanes of a share. They name all durable members, because a lane drops a job that all
+    /// of its members have refused.
+    pub fn creation_orders(&self, text: &[u8]) -> Vec<SetLane> {
+        let mut order = self.order(text, 0, usize::MAX);
+        let Some(mut head) = order.share.take().filter(|head| head.lane.is_some()) else {
+            return Vec::new();
+        };
+        let orders = lists(std::mem::take(&mut head.members)).into_iter();
+        let orders = orders.map(|members| SetLane {
+            share: Some(BackupShare {
+                members,
+                ..head.clone()
+            }),
+            ..order.clone()
+        });
+        orders.collect()
     }
 
     /// What the lanes of each share must be after a recovery. Any lane may be the only one that is left.
@@ -49,6 +68,7 @@ impl Shares {
             limits: share.map(|share| share.limits),
             generation: lane.map_or(index, |lane| lane.generation),
             unattended: None,
+            gate: None,
         }
     }
 
@@ -66,12 +86,13 @@ impl Shares {
         let Some(head) = order.share.as_ref().filter(|head| head.lane.is_some()) else {
             return false;
         };
+        let is_creation = |share: &Share| share.is_shut() && order.gate.is_none();
         match self
             .all
             .get(str::from_utf8(&head.share).unwrap_or_default())
         {
-            Some(share) if share.lane != head.lane => return false,
-            Some(share) if share.has_durable_member() => {}
+            Some(share) if !is_same_lane(share.lane, head.lane) => return false,
+            Some(share) if share.has_durable_member() && !is_creation(share) => {}
             _ => self.load(head, order.limits.unwrap_or_default(), index),
         }
         true
@@ -102,6 +123,22 @@ impl Shares {
             lane.generation = 0;
         }
     }
+
+    /// Makes the cut in a home group after a recovery. Its replica may be older than the `lane` that another group has.
+    pub(in crate::group) fn recover_home(&mut self, text: &[u8], lane: ShareLane, now_ms: u64) {
+        if let Some(share) = self.all.get_mut(str::from_utf8(text).unwrap_or_default()) {
+            if share.lane.is_none() && lane.added {
+                share.begin_growth(lane);
+            }
+            share.cut(now_ms);
+        }
+    }
+}
+
+/// After a recovery, the lanes of different queues have the same generation. They may then differ in `added`.
+pub(super) fn is_same_lane(one: Option<ShareLane>, other: Option<ShareLane>) -> bool {
+    let identity = |lane: ShareLane| (lane.count, lane.generation, lane.home);
+    one.map(identity) == other.map(identity)
 }
 
 impl Share {

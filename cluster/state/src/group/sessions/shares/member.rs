@@ -8,7 +8,7 @@ use flotte_cluster_base::id::NodeRef;
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;
-use flotte_proto::JoinShare;
+use flotte_proto::{JoinShare, LaneWish};
 
 use super::affinity::score;
 use super::credit::Credit;
@@ -54,6 +54,7 @@ pub(super) struct Terms {
     pub lane_ids: u32,
     /// A hash of what the member may read, or 0.
     pub rights: u64,
+    pub lane_wish: LaneWish,
 }
 
 #[derive(Debug, Clone)]
@@ -84,6 +85,10 @@ pub(super) struct Member {
     pub passed_chunks: usize,
     /// The messages below this number were assigned under other rights, so their refusals do not count.
     pub old_rights_end: u64,
+    /// This added lane gives the member no jobs yet: see `growth`.
+    pub is_shut: bool,
+    /// In the home group of added lanes, the state time since which no old job waits for the member.
+    pub through_ms: Option<u64>,
     /// The number that the next message gets.
     end: u64,
     /// The unsettled messages and their sizes, by number. Bounded by the window.
@@ -116,6 +121,7 @@ impl Terms {
             counts_open: join.counts_open,
             lane_ids: join.ids,
             rights: join.rights,
+            lane_wish: join.lane_wish(),
         }
     }
 
@@ -168,6 +174,8 @@ impl Member {
             credit: None,
             passed_chunks: 0,
             old_rights_end: 0,
+            is_shut: false,
+            through_ms: None,
             end: first,
             given: BTreeMap::new(),
             bytes: 0,
@@ -200,7 +208,7 @@ impl Member {
             0 => self.bytes < BYTES_MAX,
             _ => self.bytes < LANE_BYTES_MAX,
         };
-        let is_ready = self.node.is_some() && self.stray_moves.is_empty();
+        let is_ready = self.node.is_some() && self.stray_moves.is_empty() && !self.is_shut;
         let has_credit = self.credit.is_none_or(|credit| credit.left > 0);
         is_ready && has_credit && self.load() < self.terms.window.into() && has_space
     }

@@ -9,6 +9,7 @@ mod credit;
 mod enqueuing;
 mod former;
 mod gaps;
+mod growth;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod lanes;
@@ -43,9 +44,11 @@ use credit::Credit;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{
-    EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey, Publication,
-    SettledSession, ShareLane, ShareStrategy, SpillRule, StopRecord, Wants,
+    EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LaneWish, LeaveShare, OutboxKey,
+    Publication, SettledSession, ShareLane, ShareStrategy, SpillRule, StopRecord, Wants,
 };
+pub use growth::Growing;
+use lanes::is_same_lane;
 pub use member::WIDE_WINDOW_MIN;
 use member::{Member, Terms, watcher_key};
 use moves::Moves;
@@ -175,15 +178,22 @@ impl Shares {
         if !self.all.contains_key(text) && (needs_queue(join) || join.lane.is_some()) {
             let mut share = Share::new(text, limits, index);
             share.strategy = join.strategy();
-            share.lane = join.lane.or((join.lanes > 0).then_some(ShareLane {
-                count: join.lanes,
-                generation: index,
-                home: true,
-            }));
+            share.may_grow = join.lane_wish() != LaneWish::NoWish;
+            match join.lane {
+                Some(lane) => share.begin_growth(lane),
+                None => {
+                    share.lane = (join.lanes > 0).then_some(ShareLane {
+                        count: join.lanes,
+                        generation: index,
+                        home: true,
+                        added: false,
+                    });
+                }
+            }
             self.all.insert(Arc::clone(&share.text), share);
         }
         let found = self.all.get(text);
-        let Some(share) = found.filter(|share| share.other_lane() == join.lane) else {
+        let Some(share) = found.filter(|share| is_same_lane(share.other_lane(), join.lane)) else {
             reply.absent = true;
             return reply;
         };
@@ -259,7 +269,9 @@ impl Shares {
         apply: &mut Apply<'_>,
     ) -> Option<Enqueued> {
         let text = std::str::from_utf8(text).ok()?;
-        let is_unread = |share: &Share| share.only_orders(message) && !share.is_read();
+        // The members may be on their way into a shut lane.
+        let is_unread =
+            |share: &Share| share.only_orders(message) && !share.is_read() && !share.is_shut();
         if message.ordered && self.all.get(text).is_some_and(is_unread) {
             return None;
         }
@@ -442,7 +454,10 @@ impl Share {
             return None;
         }
         self.learn_rights(at, join);
-        let is_new_connection = self.members[at].epoch < join.epoch;
+        // An added lane begins with the members of its home group, all offline.
+        let is_loaded =
+            self.members[at].node.is_none() && self.other_lane().is_some_and(|lane| lane.added);
+        let is_new_connection = self.members[at].epoch < join.epoch || is_loaded;
         if is_new_connection {
             // The previous connection may still be open, and all of its assigned messages may have been sent.
             self.leave(at, SentEnd::Unknown, context);
@@ -483,10 +498,13 @@ impl Share {
             true => Wants::All,
             false => Wants::Reliable,
         };
+        // A message for a missing lane would pass the queue by.
+        let lane = self.lane.filter(|_| !self.awaits_cut()).unwrap_or_default();
         GroupWants {
             wants: wants.into(),
             version: self.version,
-            lanes: self.lanes(),
+            lanes: lane.count,
+            added: if lane.added { lane.generation } else { 0 },
         }
     }
 }

@@ -79,6 +79,7 @@ impl Shares {
             share.rights.insert(one.hash, &one.read_rights);
         }
         (share.lane, share.switch) = (record.lane, record.switch.unwrap_or_default());
+        (share.growth, share.may_grow) = (record.growth, record.may_grow);
         for sequence in record.returned {
             share.returned.insert(sequence);
         }
@@ -112,6 +113,7 @@ impl Shares {
             restored.old_rights_end = member.old_rights_end;
             restored.passed_chunks = member.passed_chunks as usize;
             (restored.full_since_ms, restored.is_stalled) = (member.full_since_ms, member.stalled);
+            (restored.is_shut, restored.through_ms) = (member.shut, member.through_ms);
             restored.stray_moves.extend(member.stray_moves);
             for sequence in member.refused {
                 share.returned.refuse(sequence, &restored.client);
@@ -160,6 +162,8 @@ impl Share {
             new_waiting: self.new_waiting,
             rights: self.rights.records(),
             lane: self.lane,
+            growth: self.growth,
+            may_grow: self.may_grow,
             switch: Some(self.switch).filter(|switch| *switch != Default::default()),
         }
     }
@@ -209,6 +213,7 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             turn: 0,
             rights: member.terms.rights,
             read_rights: Bytes::new(),
+            lane_wish: member.terms.lane_wish.into(),
         }),
         owner: member.node.map(owner),
         first: member.first(),
@@ -223,6 +228,8 @@ fn member_record(member: &Member, refused: Vec<u64>) -> MemberRecord {
             ..IntakeReport::default()
         }),
         stalled: member.is_stalled,
+        shut: member.is_shut,
+        through_ms: member.through_ms,
         old_rights_end: member.old_rights_end,
         passed_chunks: member.passed_chunks as u32,
         stray_moves: member.stray_moves.iter().copied().collect(),

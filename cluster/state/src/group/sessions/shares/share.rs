@@ -17,7 +17,8 @@ use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
-    Fate, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy, SlotSwitch,
+    Fate, LaneGrowth, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,
+    SlotSwitch,
 };
 use smallvec::SmallVec;
 
@@ -63,6 +64,10 @@ pub(super) struct Share {
     pub version: u64,
     /// Set if this is one lane of the share's queue: see `lanes`.
     pub lane: Option<ShareLane>,
+    /// Set until added lanes are open: see `growth`.
+    pub growth: Option<LaneGrowth>,
+    /// The queue may get lanes without a request.
+    pub may_grow: bool,
     /// The last member that left was offline, so its session has ended. Only the report of lost messages uses this.
     pub was_left_offline: bool,
 }
@@ -120,6 +125,8 @@ impl Share {
             keys: OutboxKeys::default(),
             version,
             lane: None,
+            growth: None,
+            may_grow: false,
             was_left_offline: false,
         }
     }
@@ -342,6 +349,7 @@ impl Share {
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
         let counts = &mut *context.counts;
         self.recall(at);
+        self.withdraw_clearance(at);
         let taken_end = self.members[at]
             .credit
             .map_or(u64::MAX, |one| one.taken_end);

@@ -123,5 +123,5 @@ pub(super) fn hangs(member: &Member, now_ms: u64) -> bool {
 }
 
 pub(super) fn is_full(member: &Member) -> bool {
-    member.node.is_some() && !member.has_capacity()
+    member.node.is_some() && !member.is_shut && !member.has_capacity()
 }

@@ -25,6 +25,8 @@ pub struct ShareQueue {
     pub oldest_ms: Option<u64>,
     /// Set if these are the figures of one lane.
     pub lane: Option<ShareLane>,
+    /// In the home group, the jobs that added lanes wait for.
+    pub old_jobs: Option<u64>,
 }
 
 impl Share {
@@ -49,6 +51,7 @@ impl Share {
             is_nearly_full: is_nearly_full(&self.queue, &self.limits),
             oldest_ms: self.queue.oldest_ms(),
             lane: self.lane,
+            old_jobs: self.old_jobs(),
         }
     }
 }

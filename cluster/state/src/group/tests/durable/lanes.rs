@@ -155,7 +155,7 @@ fn late_commands_of_an_ended_queue_leave_the_next_one_alone() {
 }
 
 /// Recovers a group of three. Only the home and the groups 1 and 2 have a lane.
-fn recovered(group: GroupId, rig: Rig, orders: &[SetLane]) -> Rig {
+pub(super) fn recovered(group: GroupId, rig: Rig, orders: &[SetLane]) -> Rig {
     const START: u64 = 1_000;
     let machine = GroupMachine::new(group);
     *machine.state.write() = rig.state;

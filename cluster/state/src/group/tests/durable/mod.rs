@@ -6,6 +6,7 @@ mod chunks;
 mod devices;
 mod ended_shares;
 mod evicted_readers;
+mod growth;
 mod lanes;
 mod late;
 mod packs;

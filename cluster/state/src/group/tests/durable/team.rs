@@ -1,8 +1,8 @@
 //! The workers of one shared queue, for tests.
 
 use flotte_proto::{
-    DropExpired, IntakeReport, JoinShare, LeaveShare, ReadRights, SettledRun, ShareStrategy,
-    TopicRule, TopicRules,
+    DropExpired, IntakeReport, JoinShare, LeaveShare, ReadRights, SettledRun, ShareLane,
+    ShareStrategy, TopicRule, TopicRules,
 };
 
 use super::chunks::{ALL, SHARE, delivered, number_of, numbered, roomy, spilling};
@@ -35,6 +35,8 @@ pub struct Team {
     pub padding: usize,
     /// It is the first level of a job's topic.
     pub class_of: fn(u32) -> u32,
+    /// Set if the group has a lane whose home is another group.
+    pub lane: Option<ShareLane>,
 }
 
 impl Team {
@@ -53,6 +55,7 @@ impl Team {
             grants: Vec::new(),
             padding: 0,
             class_of: |job| job % 4,
+            lane: None,
         };
         for member in 0..members {
             team.come(member);
@@ -105,6 +108,7 @@ impl Team {
             resumes: self.rights != 0,
             limits: Some(self.limits),
             strategy: self.strategy.into(),
+            lane: self.lane,
             ..JoinShare::default()
         };
         if let Some(grant) = self.grants.get(member) {

@@ -9,9 +9,9 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_state::group::Unwanted;
 use flotte_proto::session_command::Command;
-use flotte_proto::{AskLane, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
+use flotte_proto::{AddLanes, AskLane, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 
-use super::{filter_of, home_of};
+use super::{filter_of, group_count, home_of};
 use crate::duties::lanes::{doubtful, stale_routes};
 use crate::duties::shares::{self, ShareDuties};
 use crate::sim::node::process::{Process, ignore};
@@ -51,6 +51,7 @@ impl Process {
         let all = state.sessions().shares();
         let (mut moves, mut former, mut changes) = (Vec::new(), Vec::new(), Vec::new());
         let (mut unrouted, mut asked, mut unheard) = (Vec::new(), Vec::new(), None);
+        let mut begun = Vec::new();
         if std::mem::replace(&mut leading.index, state.index()) != state.index() {
             moves = leading
                 .duties
@@ -79,12 +80,27 @@ impl Process {
                 match wants.lanes {
                     0 => changes.extend(route),
                     _ => {
-                        unrouted.extend(route.map(|one| (state.lane_order(share.as_bytes()), one)))
+                        let order = || state.lane_order(share.as_bytes());
+                        unrouted.extend(route.map(|one| (order(), Some(one))))
                     }
                 }
             }
             changes.extend(stale_routes(group, state, routes));
             asked = doubtful(group, state, routes);
+            let awaited = all.shut_lanes().filter(|(_, is_awaited)| *is_awaited);
+            asked.extend(awaited.map(|(share, _)| share.to_owned().into()));
+            let orders = all
+                .awaiting_cut()
+                .flat_map(|one| all.creation_orders(one.as_bytes()));
+            unrouted.extend(orders.map(|order| (order, None)));
+            if ctx.oracle.jobs.grows_at.is_some_and(|at| at <= ctx.now) && group_count(ctx) > 1 {
+                let plain = all.iter().filter(|(_, wants)| wants.lanes == 0);
+                begun.extend(plain.map(|(share, _)| AddLanes {
+                    share: share.to_owned().into(),
+                    count: group_count(ctx),
+                    cut: None,
+                }));
+            }
         }
         *self.share_duties(group) = leading;
         for one in moves {
@@ -94,8 +110,11 @@ impl Process {
             ctx.oracle.jobs.counts.given_up += dropped.copies.len() as u64;
             self.propose_session::<()>(ctx, group, Command::Moved(dropped), ignore);
         }
+        for add in begun {
+            self.propose_session::<()>(ctx, group, Command::AddLanes(add), ignore);
+        }
         for (order, route) in unrouted {
-            self.route_lanes(ctx, group, &order, &route);
+            self.create_lanes(ctx, group, &order, route.as_ref());
         }
         for share in asked {
             self.follow_home(ctx, group, share);
@@ -127,12 +146,13 @@ impl Process {
         Some(())
     }
 
-    fn route_lanes(
+    /// Then proposes the route, or without one the cut.
+    fn create_lanes(
         &mut self,
         ctx: &mut Ctx,
         home: GroupId,
         order: &SetLane,
-        route: &meta_command::Command,
+        route: Option<&meta_command::Command>,
     ) -> Option<()> {
         let head = order.share.as_ref()?;
         let lanes = Lanes {
@@ -146,12 +166,20 @@ impl Process {
         // The number of missing replies, and whether all lanes so far exist.
         let left = Rc::new(Cell::new((lanes.others().count(), true)));
         for group in lanes.others() {
-            let (left, share, route) = (Rc::clone(&left), head.share.clone(), route.clone());
+            let (left, share, route) = (Rc::clone(&left), head.share.clone(), route.cloned());
+            let cut = Command::AddLanes(AddLanes {
+                share: share.clone(),
+                count: 0,
+                cut: Some(order.generation),
+            });
             let set = Command::SetLane(order.clone());
             self.propose_session(ctx, group, set, move |this, ctx, reply: SetLaneReply| {
                 left.set((left.get().0 - 1, left.get().1 && reply.exists));
                 if left.get() == (0, true) {
-                    this.propose_meta(ctx, route, ignore);
+                    match route {
+                        Some(route) => this.propose_meta(ctx, route, ignore),
+                        None => _ = this.propose_session::<()>(ctx, home, cut, ignore),
+                    }
                 }
                 if left.get().0 == 0 {
                     this.share_duties(home).mended.remove(&share);

@@ -14,12 +14,12 @@ use flotte_mqtt::session::{IdBlock, InflightGuard, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
-use flotte_proto::{Fate, JoinShare, JoinShareReply, LeaveShare};
+use flotte_proto::{Fate, JoinShare, JoinShareReply, LaneWish, LeaveShare};
 use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::session::{PAGE, Session, delivery_of};
-use super::{FILTERS, WINDOW, home_of, job_of, limits, subscription};
+use super::{FILTERS, WINDOW, group_count, home_of, job_of, limits, subscription};
 use crate::clients::acks::{GATHER_SHARED, QueueKey};
 use crate::clients::intake::{Job, LaneTerms, Report, TICK_MS, Way, Window};
 use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, join_of_lanes, page};
@@ -34,6 +34,8 @@ pub(super) struct Member {
     key: QueueKey,
     pub watcher: Arc<[u8]>,
     pub has_updates: bool,
+    /// In the home group: a join has begun while the route had lanes.
+    has_followed: bool,
     /// The log index of the first join, and the number of lanes that its reply named.
     joined: Rc<Cell<(u64, u32)>>,
     /// One past the number of the last copy that was read.
@@ -103,7 +105,7 @@ impl Process {
             share: FILTERS[filter].text.into(),
             ..self.session(conn)?.key.clone()
         };
-        let groups = ctx.logs.len() as u32 - 1;
+        let groups = group_count(ctx);
         let lanes = if ctx.oracle.jobs.has_lanes && groups > 1 {
             groups
         } else {
@@ -167,6 +169,9 @@ impl Process {
         join: JoinShare,
         then: impl Then<JoinShareReply>,
     ) -> Option<()> {
+        let has_followed = self
+            .queue_route(place.0)
+            .is_some_and(|one| one.added_ms > 0);
         let terms = LaneTerms {
             window: join.window,
             is_home: join.lane.is_none(),
@@ -187,6 +192,7 @@ impl Process {
                 },
                 watcher: Shares::watcher_key(&join.share, &join.client),
                 has_updates: false,
+                has_followed: false,
                 joined: Rc::new(Cell::new((NOT_JOINED, 0))),
                 read_end: 0,
                 sent_end: 0,
@@ -194,6 +200,7 @@ impl Process {
                 committed: Arc::default(),
                 held: Vec::new(),
             });
+        member.has_followed = has_followed;
         let (joined, watcher) = (Rc::downgrade(&member.joined), Arc::clone(&member.watcher));
         self.flush_acks(ctx, place.1);
         let join = Command::JoinShare(join);
@@ -220,6 +227,7 @@ impl Process {
     pub(super) fn feed_members(&mut self, ctx: &mut Ctx, conn: usize) -> Option<()> {
         let places: Vec<Place> = self.session(conn)?.members.keys().copied().collect();
         for place in places {
+            self.follow_route(ctx, conn, place);
             self.fetch_jobs(ctx, conn, place);
             let member = self.session(conn)?.members.get_mut(&place)?;
             let (key, done) = (member.key.clone(), member.take_dropped());
@@ -238,6 +246,23 @@ impl Process {
                 }
             });
         }
+        Some(())
+    }
+
+    /// Joins again when the route has got lanes.
+    fn follow_route(&mut self, ctx: &mut Ctx, conn: usize, place: Place) -> Option<()> {
+        let route = self.queue_route(place.0)?;
+        let member = self.session(conn)?.members.get(&place)?;
+        (route.added_ms > 0 && route.lanes.home == place.1 && !member.has_followed).then_some(())?;
+        if member.joined.get().0 != NOT_JOINED {
+            let QueueKey {
+                client,
+                epoch,
+                share,
+            } = member.key.clone();
+            ctx.oracle.jobs.followers.insert((share, client, epoch));
+        }
+        self.rejoin_share(ctx, conn, place.0);
         Some(())
     }
 
@@ -301,9 +326,11 @@ impl Process {
             id: ids.packet_id(number),
         });
         delivery.share = Some(Arc::clone(&held) as _);
-        member
-            .held
-            .push((number, job_of(&delivery.message.payload)?, held));
+        let job = job_of(&delivery.message.payload)?;
+        if ctx.oracle.jobs.grows_at.is_some() && member.joined.get().1 == 0 {
+            ctx.oracle.jobs.sent_without_lanes.insert(job);
+        }
+        member.held.push((number, job, held));
         let _ = outbound.enqueue_at(stage, delivery, 0, written);
         Some(())
     }
@@ -434,6 +461,7 @@ fn terms(filter: usize) -> ShareTerms {
         limits: limits(),
         strategy: FILTERS[filter].strategy.expect("the filter is shared"),
         lanes: 0,
+        lane_wish: LaneWish::WantsLanes,
         ids: IdBlock::IDS as u32,
     }
 }

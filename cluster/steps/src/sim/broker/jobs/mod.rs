@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::GroupState;
+use flotte_cluster_state::meta::QueueRoute;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::{QueueLimits, ShareStrategy};
@@ -88,6 +89,8 @@ pub enum Packet {
 pub struct JobNode {
     sessions: BTreeMap<usize, session::Session>,
     leading: BTreeMap<GroupId, leader::Leading>,
+    /// By filter.
+    detours: BTreeMap<usize, publisher::Detouring>,
 }
 
 impl Job {
@@ -117,6 +120,12 @@ impl Process {
         }
     }
 
+    fn queue_route(&self, filter: usize) -> Option<QueueRoute> {
+        let filter = subscription(filter);
+        let routes = self.meta().routes();
+        routes.queue_route(&filter.share?, &filter.filter)
+    }
+
     fn jobs(&mut self) -> &mut JobNode {
         &mut self.incarnation().sessions.jobs
     }
@@ -144,7 +153,11 @@ pub fn limits() -> QueueLimits {
 
 /// The home group of the queue of a share.
 fn home_of(ctx: &Ctx, filter: usize) -> GroupId {
-    ctx.group_of(filter)
+    GroupId::of(FILTERS[filter].text.as_bytes(), group_count(ctx))
+}
+
+fn group_count(ctx: &Ctx) -> u32 {
+    ctx.logs.len() as u32 - 1
 }
 
 fn subscription(filter: usize) -> SubscriptionFilter {

@@ -2,20 +2,32 @@
 
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
+use flotte_cluster_state::meta::QueueRoute;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Begin, Ticket};
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    Enqueue, OutboxDone, OutboxKey, OutboxMessage, Publication, Release, ReleaseReply,
-    StorePublish, StorePublishReply,
+    AskKey, AskKeyReply, Enqueue, EnqueueReply, OutboxDone, OutboxKey, OutboxMessage, Publication,
+    Release, ReleaseReply, StorePublish, StorePublishReply,
 };
 
 use super::client::send;
 use super::{FILTERS, Packet, payload, subscription};
+use crate::clients::detour::Detour;
 use crate::sim::node::process::{Process, Then, ignore};
-use crate::sim::world::ctx::Ctx;
+use crate::sim::world::ctx::{Ctx, T};
 use crate::sim::world::topics::client_id;
+
+/// A job for a shared queue: its lane, its command, and its placing.
+type Entering = (GroupId, Enqueue, u64);
+
+#[derive(Default)]
+pub(super) struct Detouring {
+    detour: Detour<Entering>,
+    /// Jobs go direct from then on. No job of this load has a fence, so the detour may be short.
+    until: Option<u64>,
+}
 
 impl Process {
     pub(super) fn publish_job(
@@ -126,8 +138,37 @@ impl Process {
         Some(())
     }
 
+    /// Routes a job from the outbox, unless its queue has taken it before it got lanes.
+    pub fn repeat_job(
+        &mut self,
+        ctx: &mut Ctx,
+        number: usize,
+        key: OutboxKey,
+        then: impl Then<()>,
+    ) {
+        let job = ctx.oracle.jobs.job(number);
+        let former =
+            (self.meta()).former_lanes(&subscription(job.filter), &client_id(job.publisher));
+        let Some(group) = former.first().copied() else {
+            return self.route_job(ctx, number, Some(key), then);
+        };
+        let ask = Command::AskKey(AskKey {
+            share: FILTERS[job.filter].text.into(),
+            key: Some(key),
+        });
+        self.propose_session(
+            ctx,
+            group,
+            ask,
+            move |this, ctx, reply: AskKeyReply| match reply.taken {
+                true => then(this, ctx, ()),
+                false => this.route_job(ctx, number, Some(key), then),
+            },
+        );
+    }
+
     /// Sends a job to the groups that its routes name. `then` runs once all of them have enqueued it.
-    pub fn route_job(
+    fn route_job(
         &mut self,
         ctx: &mut Ctx,
         number: usize,
@@ -135,21 +176,12 @@ impl Process {
         then: impl Then<()>,
     ) {
         let (job, routes) = (ctx.oracle.jobs.job(number), self.meta().routes());
-        let text = FILTERS[job.filter].text;
-        let filter = subscription(job.filter);
         let groups = routes.destinations(&job.topic()).groups.into_iter();
-        let queue_home = filter
-            .share
-            .and_then(|name| routes.queue_route(&name, &filter.filter));
         let sessions = groups.map(|(group, _)| (group, Bytes::new()));
-        let to: Vec<_> = sessions
-            .chain(queue_home.map(|queue_home| {
-                (
-                    queue_home.lanes.group_of(&client_id(job.publisher)),
-                    text.into(),
-                )
-            }))
-            .collect();
+        let route = self.queue_route(job.filter);
+        let lane = route.map(|route| route.lanes.group_of(&client_id(job.publisher)));
+        let lane = lane.map(|group| (group, FILTERS[job.filter].text.into()));
+        let to = Vec::from_iter(sessions.chain(lane));
         ctx.note(|| {
             format!(
                 "node {}: job {number} goes to {to:?} under {key:?}",
@@ -159,7 +191,7 @@ impl Process {
         let (placing, placings) = (ctx.next_id(), &mut self.incarnation().sessions.placings);
         placings.insert(placing, (to.len() + 1, Box::new(then)));
         for (group, share) in to {
-            let enqueue = Command::Enqueue(Enqueue {
+            let enqueue = Enqueue {
                 message: Some(Publication {
                     topic: job.topic().into(),
                     qos: job.qos as u32,
@@ -170,11 +202,46 @@ impl Process {
                 key,
                 share,
                 ..Enqueue::default()
-            });
-            self.propose_session(ctx, group, enqueue, move |this, ctx, ()| {
-                this.one_enqueued(ctx, placing);
-            });
+            };
+            match route.filter(|_| !enqueue.share.is_empty()) {
+                Some(route) => self.enter_queue(ctx, job.filter, route, (group, enqueue, placing)),
+                None => self.enqueue_job(ctx, (group, enqueue, placing)),
+            }
         }
         self.one_enqueued(ctx, placing);
+    }
+
+    fn enter_queue(&mut self, ctx: &mut Ctx, filter: usize, route: QueueRoute, job: Entering) {
+        let Detouring { detour, until } = self.jobs().detours.entry(filter).or_default();
+        let via_home = route.lanes.count == 0
+            || route.added_ms > 0 && ctx.now < *until.get_or_insert(ctx.now + T);
+        if !detour.admit(via_home, || job.clone()) {
+            return;
+        }
+        if !via_home {
+            return self.enqueue_job(ctx, job);
+        }
+        let (_, enqueue, placing) = job;
+        let command = Command::Enqueue(enqueue.clone());
+        let answered = move |this: &mut Process, ctx: &mut Ctx, reply: EnqueueReply| {
+            ctx.oracle.jobs.counts.detoured += u64::from(reply.moved_to > 0);
+            match reply.moved_to {
+                0 => this.one_enqueued(ctx, placing),
+                lane => this.enqueue_job(ctx, (GroupId(lane), enqueue, placing)),
+            }
+            while let Some(held) =
+                (this.jobs().detours.get_mut(&filter)).and_then(|one| one.detour.handle_answer())
+            {
+                held.into_iter().for_each(|job| this.enqueue_job(ctx, job));
+            }
+        };
+        self.propose_session(ctx, route.lanes.home, command, answered);
+    }
+
+    fn enqueue_job(&mut self, ctx: &mut Ctx, (group, enqueue, placing): Entering) {
+        let command = Command::Enqueue(enqueue);
+        self.propose_session(ctx, group, command, move |this, ctx, ()| {
+            this.one_enqueued(ctx, placing);
+        });
     }
 }

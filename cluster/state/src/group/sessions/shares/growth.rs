@@ -1,0 +1,267 @@
+//! Gives lanes to a queue that began without them. No job moves.
+//!
+//! ```text
+//!   home:   no lanes --AddLanes--> begun --all lanes exist--> cut --the old jobs are done--> open
+//!   lane:                          shut: it stores, and serves only cleared members -------> open
+//! ```
+//! From the cut on, the home group sends the publishers of other lanes away. Its jobs from before the cut are *old*. A member is
+//! *cleared* when no old job can come to it any more, so the jobs of a lane do not pass earlier ones of their publishers.
+
+use flotte_cluster_base::id::GroupId;
+use flotte_proto::add_lanes_reply::Result as Added;
+use flotte_proto::{AddLanes, LaneGate, LaneGrowth, LaneWish, ShareLane, ShareStrategy};
+
+use super::affinity::score;
+use super::member::{Given, Member, WIDE_WINDOW_MIN};
+use super::moves::Moves;
+use super::share::Share;
+use super::stalls::STALL_MS;
+use super::{Apply, Shares};
+
+/// The most cleared members that a gate names. Replies are state, so they must be small.
+const CLEARED_MAX: usize = 256;
+/// How long a lane that may open waits for members that only the home group has.
+const JOINED_WITHIN_MS: u64 = 5_000;
+
+/// How a queue without lanes can get them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Growing {
+    /// When the cluster has more nodes than replicas.
+    Automatic,
+    /// The queue is older than that rule, or comes from a backup.
+    OnRequest,
+}
+
+impl Shares {
+    /// Applies one of the two steps in the home group. `index` is that of the entry.
+    pub fn add_lanes(&mut self, add: &AddLanes, index: u64, now_ms: u64) -> Added {
+        let text = str::from_utf8(&add.share).unwrap_or_default();
+        let share = self.all.get_mut(text);
+        let Some(share) = share.filter(|one| one.other_lane().is_none()) else {
+            return Added::NoQueue;
+        };
+        match (share.lane, add.cut) {
+            (None, Some(_)) => return Added::NoQueue,
+            (None, None) if share.is_sticky() => return Added::IsSticky,
+            (None, None) => share.begin_growth(ShareLane {
+                count: add.count,
+                generation: index,
+                home: true,
+                added: true,
+            }),
+            (Some(lane), cut) if cut == Some(lane.generation) => share.cut(now_ms),
+            (Some(_), _) => {}
+        }
+        if share.awaits_cut() {
+            Added::Adding
+        } else {
+            Added::Present
+        }
+    }
+
+    /// The group that takes a publisher's messages instead of this home group.
+    pub fn moved_to(&self, text: &[u8], publisher: &[u8]) -> Option<GroupId> {
+        let share = self.all.get(str::from_utf8(text).ok()?)?;
+        let lane = share.lane.filter(|lane| lane.added && lane.home)?;
+        // Each session group has an added lane, so the count also gives the home group.
+        let group = GroupId::of(publisher, lane.count);
+        (!share.awaits_cut() && group != GroupId::of(text, lane.count)).then_some(group)
+    }
+
+    /// Looks at the old jobs in the home group. Returns `None` unless the share has added lanes, and has had its cut.
+    pub fn gate(&mut self, text: &[u8], now_ms: u64) -> Option<LaneGate> {
+        let share = self.all.get_mut(str::from_utf8(text).ok()?)?;
+        share.lane.filter(|lane| lane.added && lane.home)?;
+        let mut cleared = match share.growth {
+            Some(growth) => share.review_old_jobs(growth.cut_ms?, &self.moves, now_ms),
+            None => Vec::new(),
+        };
+        cleared.truncate(CLEARED_MAX);
+        Some(LaneGate {
+            open: share.growth.is_none(),
+            cleared,
+            members: share.members_hash(),
+        })
+    }
+
+    /// Applies the gate of the home group to this group's lane.
+    pub fn pass_gate(&mut self, text: &str, gate: &LaneGate, apply: &mut Apply<'_>) {
+        if self.all.get(text).is_some_and(Share::is_shut) {
+            self.change(text, apply, |share, context| {
+                share.pass_gate(gate, context.now_ms);
+            });
+        }
+    }
+
+    /// The shares of this home group whose lanes must be created, so that the cut can follow.
+    pub fn awaiting_cut(&self) -> impl Iterator<Item = &str> {
+        let begun = self.all.values().filter(|one| one.awaits_cut());
+        begun.map(|one| &*one.text)
+    }
+
+    /// The shut lanes. The flag is set if a connected member waits for the lane.
+    pub fn shut_lanes(&self) -> impl Iterator<Item = (&str, bool)> {
+        let waits = |one: &Member| one.node.is_some() && one.is_shut;
+        let shut = self.all.values().filter(|one| one.is_shut());
+        shut.map(move |one| (&*one.text, one.members.iter().any(waits)))
+    }
+
+    /// The queues that have no lanes, although lanes would suit all their durable members.
+    pub fn lacking_lanes(&self) -> impl Iterator<Item = (&str, Growing)> {
+        let all = self.all.values();
+        all.filter_map(|one| Some((&*one.text, one.growing()?)))
+    }
+}
+
+impl Share {
+    pub fn begin_growth(&mut self, lane: ShareLane) {
+        self.lane = Some(lane);
+        self.growth = lane.added.then(LaneGrowth::default);
+    }
+
+    pub fn cut(&mut self, now_ms: u64) {
+        if self.awaits_cut() {
+            self.growth = (self.queue.len() > 0).then_some(LaneGrowth {
+                cut_ms: Some(now_ms),
+                open_ms: None,
+            });
+        }
+    }
+
+    pub fn awaits_cut(&self) -> bool {
+        self.other_lane().is_none() && self.growth.is_some_and(|one| one.cut_ms.is_none())
+    }
+
+    pub fn is_shut(&self) -> bool {
+        self.growth.is_some() && self.other_lane().is_some()
+    }
+
+    /// Tells whether this home group may hold jobs that belong before those of other lanes.
+    pub fn has_old_jobs(&self) -> bool {
+        let cut_ms = self.growth.and_then(|growth| growth.cut_ms);
+        let times = self.queue.oldest_ms().zip(cut_ms);
+        self.awaits_cut() || times.is_some_and(|(oldest_ms, cut_ms)| oldest_ms <= cut_ms)
+    }
+
+    /// The number of old jobs, or a little more. Takes time linear in the jobs in memory.
+    pub fn old_jobs(&self) -> Option<u64> {
+        let growth = self.growth.filter(|_| self.has_old_jobs())?;
+        Some(self.queue.count_until(growth.cut_ms.unwrap_or(u64::MAX)))
+    }
+
+    /// Call it when a connection begins or ends. With affinity, that gives old jobs to other members.
+    pub fn withdraw_clearance(&mut self, at: usize) {
+        self.members[at].through_ms = None;
+        if self.is_shut() {
+            let places = match self.has_affinity() {
+                true => 0..self.members.len(),
+                false => at..at + 1,
+            };
+            for member in &mut self.members[places] {
+                (member.is_shut, member.full_since_ms) = (true, 0);
+            }
+        }
+    }
+
+    /// Returns the cleared members, and ends the growth if nobody needs to wait any more. A member that keeps an old job for ten
+    /// seconds is cleared too. If that job comes back, it may follow later ones.
+    fn review_old_jobs(&mut self, cut_ms: u64, moves: &Moves, now_ms: u64) -> Vec<u64> {
+        let is_old_time = |since_ms: u64| since_ms <= cut_ms;
+        let is_old = |sequence: u64| {
+            let message = self.message(sequence);
+            message.is_some_and(|one| is_old_time(one.since_ms()))
+        };
+        let is_old_job = |given: Given| match given {
+            Given::Here(sequence, _) | Given::Offered(sequence) => Some(is_old(sequence)),
+            Given::Moving(key) => moves.get(key).map(|one| is_old(one.sequence)),
+            Given::Moved => None,
+        };
+        let is_ahead = |chunks: usize| {
+            let mut parked = self.queue.parked().iter().skip(chunks);
+            self.queue.oldest_unsent_ms().is_some_and(is_old_time)
+                || parked.any(|one| is_old_time(one.chunk.summary.oldest_ms))
+        };
+        let waits = is_ahead(0) || self.returned.waiting().first().copied().is_some_and(is_old);
+        // Whether no old job waits for each member, and whether it holds one.
+        let findings = Vec::from_iter(self.members.iter().map(|one| {
+            let jobs = || one.given(0).filter_map(|(_, given, _)| is_old_job(given));
+            // A member gets its oldest job first.
+            let is_past = || one.has_capacity() || jobs().last() == Some(false);
+            let is_through = one.node.is_some()
+                && one.stray_moves.is_empty()
+                && (!waits || is_past() && !is_ahead(one.passed_chunks));
+            (is_through, jobs().any(|is_old| is_old))
+        }));
+        let mut cleared = Vec::new();
+        for (member, (is_through, holds)) in self.members.iter_mut().zip(findings) {
+            member.through_ms = is_through.then(|| member.through_ms.unwrap_or(now_ms));
+            let is_cleared = |since_ms: u64| !holds || now_ms >= since_ms + STALL_MS;
+            if member.through_ms.is_some_and(is_cleared) {
+                cleared.push(member.connection_hash());
+            }
+        }
+        let are_all_cleared = !cleared.is_empty() && cleared.len() == self.connected().count();
+        if !self.has_old_jobs() || !waits && are_all_cleared {
+            self.growth = None;
+            self.members
+                .iter_mut()
+                .for_each(|one| one.through_ms = None);
+            cleared.clear();
+        }
+        cleared
+    }
+
+    /// With affinity, the lane must know the same members as the home group. Otherwise it would choose others.
+    fn pass_gate(&mut self, gate: &LaneGate, now_ms: u64) {
+        let agrees = !self.has_affinity() || gate.members == self.members_hash();
+        let growth = self.growth.as_mut().filter(|_| gate.open);
+        let open_ms = growth.map(|growth| *growth.open_ms.get_or_insert(now_ms));
+        let opens = open_ms.is_some_and(|since_ms| agrees || now_ms >= since_ms + JOINED_WITHIN_MS);
+        if opens {
+            self.growth = None;
+        }
+        for member in &mut self.members {
+            let is_cleared = agrees && gate.cleared.contains(&member.connection_hash());
+            member.is_shut &= !(opens || is_cleared);
+        }
+    }
+
+    fn connected(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|one| one.node.is_some())
+    }
+
+    fn members_hash(&self) -> u64 {
+        let hashes = self.connected().map(Member::connection_hash);
+        hashes.fold(0, u64::wrapping_add)
+    }
+
+    fn is_sticky(&self) -> bool {
+        matches!(
+            self.strategy,
+            ShareStrategy::Sticky | ShareStrategy::WaitSticky
+        )
+    }
+
+    fn growing(&self) -> Option<Growing> {
+        (self.lane.is_none() && !self.is_sticky()).then_some(())?;
+        let mut growing = None;
+        for member in self.members.iter().filter(|one| one.terms.is_durable) {
+            growing = match member.terms.lane_wish {
+                LaneWish::WantsNoLanes => return None,
+                // The window is 0 if the member comes from a backup, or has given jobs back.
+                LaneWish::NoWish if (1..WIDE_WINDOW_MIN).contains(&member.terms.window) => {
+                    return None;
+                }
+                LaneWish::WantsLanes if self.may_grow => growing.or(Some(Growing::Automatic)),
+                _ => Some(Growing::OnRequest),
+            };
+        }
+        growing
+    }
+}
+
+impl Member {
+    fn connection_hash(&self) -> u64 {
+        score(self.epoch as u32, self.client_hash)
+    }
+}
