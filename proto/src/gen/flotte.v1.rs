@@ -2940,6 +2940,9 @@ pub struct Enqueue {
     /// From feature level 10 on.
     #[prost(message, optional, boxed, tag = "6")]
     pub sinks: ::core::option::Option<::prost::alloc::boxed::Box<SinkCopies>>,
+    /// Since level 11: `EnqueueReply.generation`, if the home group has sent the message on. It ends with the lanes of that generation.
+    #[prost(uint64, tag = "58")]
+    pub generation: u64,
 }
 /// Changes the lane of a sink, in the order of the fields. From feature level 10 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3162,6 +3165,9 @@ pub struct EnqueueReply {
     /// Since level 11: the queue has got lanes, and nothing was stored. The message must go on to the lane in this group.
     #[prost(uint32, tag = "57")]
     pub moved_to: u32,
+    /// With `moved_to`: the generation of that lane.
+    #[prost(uint64, tag = "58")]
+    pub generation: u64,
 }
 /// How far a lane has come. From level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

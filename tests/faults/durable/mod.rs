@@ -3,6 +3,7 @@
 
 mod bad_disks;
 mod judge;
+mod lanes;
 mod plan;
 mod record;
 mod report;
@@ -131,7 +132,17 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
     run.invite(&SENDERS, &mut rng).await;
     run.world.order(|orders| orders.load = true);
     let plan = plan::plan(seed, length, setting, run.arena.possible());
+    // The queues of larger clusters begin with lanes.
+    let grows = matches!(setting, Setting::Three | Setting::UpgradedFrom(_));
+    let (lanes_at, mut adding) = (grows.then(|| rng.random_range(0..plan.len())), None);
     for (number, turn) in plan.iter().enumerate() {
+        if lanes_at == Some(number) {
+            // The change takes about a second, so the fault meets any of its steps.
+            let ahead = Duration::from_millis(rng.random_range(0..1_500));
+            run.world.record().has_added_lanes = true;
+            let add = lanes::add(run.arena.admin_ports(), turn.rest.saturating_sub(ahead));
+            adding = Some(tokio::spawn(add));
+        }
         sleep(turn.rest).await;
         if length == Length::Long && number.is_multiple_of(3) && !turn.rest.is_zero() {
             // The fault is to meet this message in flight.
@@ -153,6 +164,10 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
             .record()
             .faults
             .push((turn.fault, began..=run.world.now()));
+    }
+    if let Some(adding) = adding {
+        let added = tokio::time::timeout(WAIT_MAX, adding).await;
+        added.expect("the queues get lanes").expect("no panic");
     }
     let situations = match (length, setting) {
         // They take longer than this run may, and the other runs have them.

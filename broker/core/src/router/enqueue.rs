@@ -137,6 +137,7 @@ impl Router {
             assembled: None,
             share: Bytes::new(),
             sinks: None,
+            generation: 0,
         };
 
         for (group, sinks) in groups {

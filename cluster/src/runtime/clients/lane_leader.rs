@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::lanes::Lanes;
-use flotte_cluster_steps::duties::lanes::{doubtful, due_lanes, stale_routes};
+use flotte_cluster_steps::duties::lanes::{doubtful, due_lanes, lane_command, stale_routes};
 use flotte_cluster_steps::duties::shares::missing_route;
 use flotte_proto::session_command::Command;
 use flotte_proto::{AddLanes, AddLanesReply, AskLane, SetLane, SetLaneReply, meta_command};
@@ -42,8 +42,8 @@ impl GroupLeader {
                 },
             );
             if let Some(order) = self.commit::<SetLane>(home, Command::AskLane(ask)).await {
-                self.commit::<SetLaneReply>(self.group, Command::SetLane(order))
-                    .await;
+                let command = lane_command(order, self.node.meta.read().routes());
+                self.commit::<SetLaneReply>(self.group, command).await;
             }
             share
         })

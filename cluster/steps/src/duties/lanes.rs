@@ -5,8 +5,8 @@ use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupState, Growing, parse_filter};
 use flotte_cluster_state::meta::{MetaState, Routes};
-use flotte_proto::AddLanes;
 use flotte_proto::meta_command::Command;
+use flotte_proto::{AddLanes, SetLane, session_command};
 
 use super::shares::withdrawal;
 
@@ -55,6 +55,20 @@ pub fn doubtful(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<Byte
         }
     });
     found.into_iter().map(Bytes::from).collect()
+}
+
+/// The command for the answer of the home group. An added lane gives away no job before a route has named it. Otherwise nobody would
+/// ask it for the key of a repeat after the queue has ended.
+pub fn lane_command(mut order: SetLane, routes: &Routes) -> session_command::Command {
+    let has_lanes = || {
+        let filter = parse_filter(order.share.as_ref()?.share.clone()).ok()?;
+        let route = routes.queue_route(filter.share.as_ref()?, &filter.filter)?;
+        (route.lanes.count > 0).then_some(())
+    };
+    if has_lanes().is_none() {
+        order.gate = None;
+    }
+    session_command::Command::SetLane(order)
 }
 
 /// Withdraws the routes to the lanes of this home group's ended shares. The meta group refuses a late route only while it

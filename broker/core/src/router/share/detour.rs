@@ -43,6 +43,15 @@ enum Held {
     Flush(oneshot::Sender<()>),
 }
 
+/// The place of a command on the detour. A direct one has the default.
+#[derive(Default)]
+pub(super) struct Leg {
+    /// Set on the way to the home group.
+    pub at_home: Option<AtHome>,
+    /// On the way from there to a lane, the generation of that lane.
+    pub generation: u64,
+}
+
 /// A message that the home group has not answered. Drop it when the message has gone on.
 pub(super) struct AtHome(Arc<Pick>);
 
@@ -86,7 +95,13 @@ impl Router {
         group: GroupId,
         entry: Entry,
     ) -> Option<Full> {
-        let send = |to, at_home| Some(Full::Group(to, self.enqueue_pick(pick, to, at_home)?));
+        let send = |to, at_home| {
+            let leg = Leg {
+                at_home,
+                generation: 0,
+            };
+            Some(Full::Group(to, self.enqueue_pick(pick, to, leg)?))
+        };
         let (home, via_home) = match entry {
             Entry::Direct => return send(group, None),
             Entry::Home => (group, true),
@@ -157,7 +172,7 @@ impl Router {
     fn release(self: &Arc<Self>, held: Held) {
         match held {
             Held::Pick(pick, me) if me == self.cluster().me() => match pick.queue() {
-                Some((group, _)) => _ = self.enqueue_pick(&pick, group, None),
+                Some((group, _)) => _ = self.enqueue_pick(&pick, group, Leg::default()),
                 None => _ = self.advance(&pick, Tried::new(), Round::First),
             },
             // The earlier messages have ended with their incarnation.

@@ -15,7 +15,7 @@ use flotte_otlp::Outcome;
 use parking_lot::Mutex;
 
 use super::Holder;
-use super::detour::{AtHome, Entry};
+use super::detour::{Entry, Leg};
 use super::node_choice::{Round, Tried};
 use crate::metrics;
 use crate::router::completion::Completion;
@@ -224,7 +224,7 @@ impl Router {
         self: &Arc<Self>,
         pick: &Arc<Pick>,
         group: GroupId,
-        at_home: Option<AtHome>,
+        leg: Leg,
     ) -> Option<SizeClass> {
         let mut message = pick.message.publication(now_ms());
         if self.strategy == Strategy::HashClient
@@ -242,18 +242,23 @@ impl Router {
             origin: pick.origin(),
             assembled: None,
             owner: None,
+            generation: leg.generation,
         };
         let span = self.tracer.enqueue(&pick.message, group, &mut enqueue);
         let completion = pick.completion.lock().clone();
         let progress = completion.map(|completion| completion as Arc<dyn Progress>);
         let pick = Arc::clone(pick);
         let done = move |reply: EnqueueReply| {
-            let _at_home = at_home;
+            let _at_home = leg.at_home;
             span.end(Outcome::of_enqueue(&reply));
             if reply.moved_to > 0 {
                 pick.router.note_detour(&pick.share, group);
+                let leg = Leg {
+                    generation: reply.generation,
+                    at_home: None,
+                };
                 pick.router
-                    .enqueue_pick(&pick, GroupId(reply.moved_to), None);
+                    .enqueue_pick(&pick, GroupId(reply.moved_to), leg);
                 return;
             }
             if reply.overtaken {

@@ -100,6 +100,7 @@ impl GroupState {
             assembled,
             share,
             sinks,
+            generation,
         } = enqueue;
         let Some(mut message) = message else {
             return EnqueueReply::default();
@@ -119,6 +120,10 @@ impl GroupState {
         let is_late = |origin| !self.fences.admit_message(&publisher, origin, retained, now);
         if origin.is_some_and(is_late) {
             return overtaken();
+        }
+        // Its queue has ended. The next one may have taken a repeat in its home group, and a later lane would not know that.
+        if generation > 0 && !self.sessions.shares().has_lane(&share, generation) {
+            return EnqueueReply::default();
         }
         if !share.is_empty() {
             return self.enqueue_shared(&share, &publisher, &message, key.as_ref(), effects);

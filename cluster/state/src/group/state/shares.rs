@@ -198,11 +198,12 @@ impl GroupState {
         let shares = self.sessions.shares();
         if key.is_some_and(|key| key.group & GOES_BACK != 0) {
             self.sessions.note_job_came_back();
-        } else if let Some(group) = shares.moved_to(share, publisher)
+        } else if let Some((group, generation)) = shares.moved_to(share, publisher)
             && key.is_none_or(|key| !shares.has_key(share, key))
         {
             return EnqueueReply {
                 moved_to: group.0,
+                generation,
                 ..EnqueueReply::default()
             };
         }

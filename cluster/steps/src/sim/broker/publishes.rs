@@ -137,12 +137,13 @@ impl Process {
         }
     }
 
-    /// Routes a will or a job. `then` runs once it is enqueued and its OutboxDone is committed.
+    /// Routes a will or a job. `routed` runs when later ones may follow. `then` runs once it is enqueued and its OutboxDone is committed.
     pub fn publish_outbox(
         &mut self,
         ctx: &mut Ctx,
         entry: &OutboxEntry,
         key: OutboxKey,
+        routed: impl Then<()>,
         then: impl Then<()>,
     ) {
         let finish = move |this: &mut Process, ctx: &mut Ctx, ()| {
@@ -151,11 +152,12 @@ impl Process {
         };
         if let Some(job) = job_of(&entry.message.payload) {
             ctx.oracle.jobs.counts.from_outbox += 1;
-            return self.repeat_job(ctx, job, key, finish);
+            return self.repeat_job(ctx, (job, key), routed, finish);
         }
         let message = message_of(&entry.message.payload).expect("a simulated client sent it");
         ctx.oracle.will_sent(message, ctx.now);
         self.route(ctx, message, Some(key), None, finish);
+        routed(self, ctx, ());
     }
 
     fn route_publish(&mut self, ctx: &mut Ctx, message: u64) {

@@ -63,8 +63,12 @@ impl Process {
                 self.step_wills(ctx, conn, |core, _| core.handle_failed());
             }
             Order::Publish(key, entry, _) => {
-                self.publish_outbox(ctx, &entry, key, ignore);
-                self.step_wills(ctx, conn, OutboxFirst::handle_routed);
+                let routed = move |this: &mut Process, ctx: &mut Ctx, ()| {
+                    if this.incarnation().sessions.returning.contains_key(&conn) {
+                        this.step_wills(ctx, conn, OutboxFirst::handle_routed);
+                    }
+                };
+                self.publish_outbox(ctx, &entry, key, routed, ignore);
             }
             Order::Finish(Ok(())) => {
                 self.incarnation().sessions.returning.remove(&conn);

@@ -94,9 +94,9 @@ impl Process {
                     ctx,
                     &entry,
                     key,
+                    report(group, Done::Sent(key.key).into()),
                     report(group, Done::Published(key.key).into()),
                 );
-                report(group, Done::Sent(key.key).into())(self, ctx, ());
             }
             Order::Notify(ended) => {
                 let kick = end_session(group, &ended);

@@ -59,13 +59,21 @@ impl Shares {
         }
     }
 
-    /// The group that takes a publisher's messages instead of this home group.
-    pub fn moved_to(&self, text: &[u8], publisher: &[u8]) -> Option<GroupId> {
+    /// The group that takes a publisher's messages instead of this home group, and the generation of its lane.
+    pub fn moved_to(&self, text: &[u8], publisher: &[u8]) -> Option<(GroupId, u64)> {
         let share = self.all.get(str::from_utf8(text).ok()?)?;
         let lane = share.lane.filter(|lane| lane.added && lane.home)?;
         // Each session group has an added lane, so the count also gives the home group.
         let group = GroupId::of(publisher, lane.count);
-        (!share.awaits_cut() && group != GroupId::of(text, lane.count)).then_some(group)
+        (!share.awaits_cut() && group != GroupId::of(text, lane.count))
+            .then_some((group, lane.generation))
+    }
+
+    /// Tells whether this group has a lane of this generation.
+    pub fn has_lane(&self, text: &[u8], generation: u64) -> bool {
+        let share = self.all.get(str::from_utf8(text).unwrap_or_default());
+        let lane = share.and_then(|share| share.lane);
+        lane.is_some_and(|lane| lane.generation == generation)
     }
 
     /// Looks at the old jobs in the home group. Returns `None` unless the share has added lanes, and has had its cut.

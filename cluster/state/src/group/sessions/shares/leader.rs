@@ -55,6 +55,7 @@ impl Shares {
                 assembled: None,
                 owner: None,
                 sinks: None,
+                generation: 0,
             };
             Some((key, command))
         })

@@ -45,7 +45,6 @@ impl Moves {
         self.all.remove(&key)
     }
 
-    #[cfg(any(test, feature = "testing"))]
     pub fn get(&self, key: u64) -> Option<&Move> {
         self.all.get(&key)
     }

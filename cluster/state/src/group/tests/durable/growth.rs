@@ -115,6 +115,22 @@ fn the_home_group_sends_other_publishers_on_but_knows_their_earlier_keys() {
 }
 
 #[test]
+fn a_message_that_was_sent_on_ends_with_the_lanes_of_its_queue() {
+    let mut lane = Grown::of(workers(1, ShareStrategy::InTurn, 0)).lane;
+    let generation = lane.lane.unwrap().generation;
+    for generation in [generation - 1, generation] {
+        let job = Enqueue {
+            share: SHARE.into(),
+            generation,
+            ..numbered(0, 10, None)
+        };
+        assert!(!lane.rig.enqueue(job).0.unmatched);
+    }
+    let queue = lane.rig.state.sessions().shares().queues().next().unwrap();
+    assert_eq!(queue.messages, 1);
+}
+
+#[test]
 fn a_sole_member_gets_the_jobs_of_a_lane_after_all_old_jobs_from_the_disk() {
     let mut grown = Grown::of(workers(1, ShareStrategy::InTurn, 200));
     grown.lane.publish(5, None);

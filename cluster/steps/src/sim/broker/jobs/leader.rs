@@ -12,7 +12,7 @@ use flotte_proto::session_command::Command;
 use flotte_proto::{AddLanes, AskLane, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 
 use super::{filter_of, group_count, home_of};
-use crate::duties::lanes::{doubtful, stale_routes};
+use crate::duties::lanes::{doubtful, lane_command, stale_routes};
 use crate::duties::shares::{self, ShareDuties};
 use crate::sim::node::process::{Process, ignore};
 use crate::sim::world::ctx::Ctx;
@@ -139,7 +139,8 @@ impl Process {
             share: share.clone(),
         });
         self.propose_session(ctx, home, ask, move |this, ctx, order: SetLane| {
-            this.propose_session(ctx, group, Command::SetLane(order), move |this, _, ()| {
+            let command = lane_command(order, this.meta().routes());
+            this.propose_session(ctx, group, command, move |this, _, ()| {
                 this.share_duties(group).mended.remove(&share);
             });
         });

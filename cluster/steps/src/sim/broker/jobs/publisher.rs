@@ -138,33 +138,32 @@ impl Process {
         Some(())
     }
 
-    /// Routes a job from the outbox, unless its queue has taken it before it got lanes.
+    /// Routes a job from the outbox, unless its queue has taken it before it got lanes. `routed` runs when later jobs may follow.
     pub fn repeat_job(
         &mut self,
         ctx: &mut Ctx,
-        number: usize,
-        key: OutboxKey,
+        (number, key): (usize, OutboxKey),
+        routed: impl Then<()>,
         then: impl Then<()>,
     ) {
         let job = ctx.oracle.jobs.job(number);
         let former =
             (self.meta()).former_lanes(&subscription(job.filter), &client_id(job.publisher));
+        let route = move |this: &mut Process, ctx: &mut Ctx, reply: AskKeyReply| {
+            match reply.taken {
+                true => then(this, ctx, ()),
+                false => this.route_job(ctx, number, Some(key), then),
+            }
+            routed(this, ctx, ());
+        };
         let Some(group) = former.first().copied() else {
-            return self.route_job(ctx, number, Some(key), then);
+            return route(self, ctx, AskKeyReply::default());
         };
         let ask = Command::AskKey(AskKey {
             share: FILTERS[job.filter].text.into(),
             key: Some(key),
         });
-        self.propose_session(
-            ctx,
-            group,
-            ask,
-            move |this, ctx, reply: AskKeyReply| match reply.taken {
-                true => then(this, ctx, ()),
-                false => this.route_job(ctx, number, Some(key), then),
-            },
-        );
+        self.propose_session(ctx, group, ask, route);
     }
 
     /// Sends a job to the groups that its routes name. `then` runs once all of them have enqueued it.
@@ -221,10 +220,11 @@ impl Process {
         if !via_home {
             return self.enqueue_job(ctx, job);
         }
-        let (_, enqueue, placing) = job;
+        let (_, mut enqueue, placing) = job;
         let command = Command::Enqueue(enqueue.clone());
         let answered = move |this: &mut Process, ctx: &mut Ctx, reply: EnqueueReply| {
             ctx.oracle.jobs.counts.detoured += u64::from(reply.moved_to > 0);
+            enqueue.generation = reply.generation;
             match reply.moved_to {
                 0 => this.one_enqueued(ctx, placing),
                 lane => this.enqueue_job(ctx, (GroupId(lane), enqueue, placing)),
