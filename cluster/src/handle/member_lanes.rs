@@ -15,8 +15,8 @@ use super::share_lane::MemberLane;
 /// The part of a membership that the reply of the home group changes.
 pub(super) struct MemberLanes {
     pub home: Arc<MemberLane>,
-    /// The number of the queue's lanes, and the lanes outside the home group.
-    pub others: OnceLock<(u32, Vec<Arc<MemberLane>>)>,
+    /// The lane of the home group, and the lanes outside it.
+    pub others: OnceLock<(ShareLane, Vec<Arc<MemberLane>>)>,
     /// The member has joined, so it must propose a LeaveShare at the end. Joins and leaves are proposed under this lock, so that no
     /// lane gets the join after the leave.
     pub leaves: Mutex<bool>,
@@ -55,6 +55,7 @@ impl MemberLanes {
     pub fn join_others(
         &self,
         join: JoinShare,
+        added_ids: u32,
         rights_version: u32,
         lane: Option<ShareLane>,
     ) -> Option<Vec<oneshot::Receiver<JoinShareReply>>> {
@@ -62,22 +63,18 @@ impl MemberLanes {
         if !*leaves {
             return None;
         }
-        let count = lane.map_or(0, |lane| lane.count);
         let Some(lane) = lane else {
             return Some(Vec::new());
         };
         let (_, others) = self.others.get_or_init(|| {
             let groups = Lanes {
                 home: self.home.group,
-                count,
+                count: lane.count,
             }
             .others();
-            (
-                count,
-                groups.map(|group| self.home.sibling(group)).collect(),
-            )
+            (lane, groups.map(|group| self.home.sibling(group)).collect())
         });
-        let mut join = join_of_lanes(join, lane);
+        let mut join = join_of_lanes(join, lane, added_ids);
         if rights_version < self.rights_version.load(Ordering::Relaxed) {
             // The next join could come before the give-back, and later jobs would pass those of this one.
             join.credit = join.credit.map(|_| 0);

@@ -22,8 +22,10 @@ const PAGE: PageSize = PageSize::new(256, 256 << 10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneId {
     pub group: GroupId,
-    /// The number of the queue's lanes, or 0 if it has none.
+    /// The number of lanes that divide the packet ids. 0 for a queue that began without lanes, in its home group.
     pub count: u32,
+    /// Such a queue has got this lane later.
+    pub is_added: bool,
 }
 
 /// Joins, reads and leaves in one group.

@@ -141,8 +141,9 @@ impl ShareMembership {
             .home
             .join(join.clone(), rights_version, move |reply| {
                 let lanes = lanes.upgrade().filter(|_| !reply.elsewhere);
-                let others =
-                    lanes.and_then(|all| all.join_others(join, rights_version, reply.lane));
+                let others = lanes.and_then(|all| {
+                    all.join_others(join, terms.added_ids, rights_version, reply.lane)
+                });
                 let _ = done.send((reply, others));
             });
         drop(leaves);
@@ -202,13 +203,28 @@ impl ShareMembership {
         let mut pages = in_turn.map(|(at, lane)| (at, lane.group, lane.next()));
         let (at, group, page) = pages.find(|(.., page)| !page.is_empty())?;
         self.lanes.turn.store(at + 1, Ordering::Relaxed);
-        let count = self.lane_count();
-        Some((LaneId { group, count }, page))
+        let (count, is_added) = match self.has_added_lanes() {
+            true if at == 0 => (0, false),
+            is_added => (self.lane_count(), is_added),
+        };
+        Some((
+            LaneId {
+                group,
+                count,
+                is_added,
+            },
+            page,
+        ))
     }
 
     /// The number of the queue's lanes, or 0.
     pub fn lane_count(&self) -> u32 {
-        self.lanes.others.get().map_or(0, |(count, _)| *count)
+        self.lanes.others.get().map_or(0, |(lane, _)| lane.count)
+    }
+
+    /// Tells whether the queue has lanes, and began without them.
+    pub fn has_added_lanes(&self) -> bool {
+        self.lanes.others.get().is_some_and(|(lane, _)| lane.added)
     }
 
     /// Tells whether the routes name no other connected member.

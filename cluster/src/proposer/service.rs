@@ -78,7 +78,7 @@ impl Proposer {
         Box::pin(async move { reply.await.map_err(|_| Refused::NotServing) })
     }
 
-    /// Proposes a command with a callback. `done` gets the reply, and is never called if no reply comes. Returns whether callers
+    /// Proposes a command with a callback. `done` gets the reply in call order, and is never called if no reply comes. Returns whether callers
     /// should wait for [`Proposer::capacity`] before proposing more.
     pub fn propose_then(&self, command: Bytes, done: impl FnOnce(Reply) + Send + 'static) -> bool {
         self.push(command, Ticket::Call(Box::new(done)), None);
@@ -176,9 +176,9 @@ impl Service {
                 () = self.queue.changed() => {}
                 (batch, share) = &mut self.next, if !self.next.is_terminated() => self.send(batch, share),
                 Some((sequence, reply)) = self.calls.next() => match self.core.handle_answer(sequence, reply) {
-                    Outcome::Applied(index, replies) => {
+                    Outcome::Applied(replies) => {
                         self.queue.note_answer();
-                        replies.into_iter().for_each(|(ticket, reply)| ticket.settle((index, reply)));
+                        replies.into_iter().for_each(|(ticket, reply)| ticket.settle(reply));
                     }
                     Outcome::Nothing => {}
                     Outcome::Pause(delay) => pause.set(tokio::time::sleep(delay).fuse()),

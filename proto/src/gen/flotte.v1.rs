@@ -3608,6 +3608,9 @@ pub struct LaneGate {
     /// The wrapping sum of those hashes over all connected members.
     #[prost(fixed64, tag = "3")]
     pub members: u64,
+    /// The connections whose topics have gone to other members, once no old job waits.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub stalled: ::prost::alloc::vec::Vec<u64>,
 }
 /// Added lanes that are not open yet. Both are state times.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4101,7 +4104,7 @@ pub struct MemberRecord {
     /// Since level 11, in an added lane: the member gets no jobs yet.
     #[prost(bool, tag = "18")]
     pub shut: bool,
-    /// In the home group of added lanes: the state time since which no old job waits for the member.
+    /// In the home group of added lanes: the state time since which the member has been sent all its old jobs.
     #[prost(uint64, optional, tag = "19")]
     pub through_ms: ::core::option::Option<u64>,
 }

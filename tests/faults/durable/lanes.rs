@@ -8,9 +8,6 @@ use tokio::time::sleep;
 use super::record::Role;
 use crate::arena::AdminPort;
 
-/// The packet ids of a member's first queue with lanes. The blocks of queues without lanes lie above.
-pub const WIDE_IDS: std::ops::Range<u16> = 36_863..40_959;
-
 /// Begins after `delay`, and asks one node after the other until both queues have their lanes.
 pub async fn add(ports: Vec<AdminPort>, delay: Duration) {
     sleep(delay).await;

@@ -139,7 +139,6 @@ pub async fn run(seed: u64, length: Length, setting: Setting<'_>) {
         if lanes_at == Some(number) {
             // The change takes about a second, so the fault meets any of its steps.
             let ahead = Duration::from_millis(rng.random_range(0..1_500));
-            run.world.record().has_added_lanes = true;
             let add = lanes::add(run.arena.admin_ports(), turn.rest.saturating_sub(ahead));
             adding = Some(tokio::spawn(add));
         }

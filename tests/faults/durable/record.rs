@@ -105,8 +105,6 @@ pub struct Record {
     pub faults: Vec<(Fault, RangeInclusive<u64>)>,
     /// Nodes that were killed, and a time at which they were dead.
     pub deaths: Vec<(u8, u64)>,
-    /// The shared queues get lanes during the run.
-    pub has_added_lanes: bool,
     /// When all nodes had the rules that forbid the secrets.
     pub forbidden: Vec<RangeInclusive<u64>>,
     /// Describes what each client is waiting for. Idle clients have no entry.

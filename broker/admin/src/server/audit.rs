@@ -26,7 +26,7 @@ use crate::problem::problem;
 /// The name of a caller that has not proved who it is.
 pub(crate) const STRANGER: &str = "unknown";
 /// The bodies of these requests are logged, because they say what is changed. Other bodies may contain secrets or messages.
-const LOGGED_BODIES: [&str; 9] = [
+const LOGGED_BODIES: [&str; 10] = [
     "/api/v1/bans",
     "/api/v1/cluster/join",
     "/api/v1/cluster/leave",
@@ -35,6 +35,7 @@ const LOGGED_BODIES: [&str; 9] = [
     "/api/v1/log",
     "/api/v1/recover",
     "/api/v1/roles",
+    "/api/v1/shares/lanes",
     "/api/v1/traces",
 ];
 /// Maximum characters of a path or body in a line.

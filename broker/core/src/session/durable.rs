@@ -1,6 +1,5 @@
 //! The local side of a durable session: a connection's access to the replicated queue, and notifications of new messages.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,13 +8,14 @@ use flotte_cluster::handle::{DurableSession, QueueWatcher, QueuedCopy, Refused, 
 use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::{Fate, OutboxKey};
 use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::session::{Delivery, DropReason, IdBlock, Settled, Stage, Ticket};
-use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
+use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, Ticket};
+use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{PacketId, QoS};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
+use super::id_blocks::IdBlocks;
 use super::{Output, Session};
-use crate::router::{Grant, key_of};
+use crate::router::Grant;
 
 /// A connection's handle to its durable session.
 pub struct Durable {
@@ -36,7 +36,7 @@ pub struct Durable {
     /// The window of the previous connection bounds it.
     pub(crate) unstored_repeats: Mutex<Vec<TopicName>>,
     /// The packet ids of each shared subscription.
-    id_blocks: Mutex<BTreeMap<SubscriptionFilter, IdBlock>>,
+    id_blocks: Mutex<IdBlocks>,
     /// See [`Durable::end_sending`]. The output forgets it if a takeover ends the session before the connection has closed.
     sent_end: OnceLock<u64>,
 }
@@ -110,40 +110,9 @@ impl Durable {
         &self.session
     }
 
-    /// Returns the packet ids of a shared subscription, and chooses them if it has none. `lanes` is the number of its queue's lanes.
-    pub fn id_block(&self, filter: &SubscriptionFilter, lanes: u32) -> IdBlock {
-        let mut blocks = self.id_blocks.lock();
-        blocks.get(filter).copied().unwrap_or_else(|| {
-            let (hash, others) = (key_of(&filter.to_string()), blocks.values().copied());
-            let block = match lanes {
-                0 => IdBlock::choose(hash, others),
-                _ => IdBlock::choose_wide(hash, others),
-            };
-            blocks.insert(filter.clone().compact(), block);
-            block
-        })
-    }
-
-    /// Moves a subscription to the wide block if that is free. Added lanes would leave it few ids for each lane.
-    pub fn widen_id_block(&self, filter: &SubscriptionFilter) -> IdBlock {
-        let wide = IdBlock::choose_wide(key_of(&filter.to_string()), std::iter::empty());
-        let mut blocks = self.id_blocks.lock();
-        if blocks.values().all(|one| one.number() != wide.number()) {
-            blocks.insert(filter.clone().compact(), wide);
-        }
-        blocks.get(filter).copied().unwrap_or(wide)
-    }
-
-    /// Takes over the block that was stored with a subscription, if any.
-    pub fn restore_id_block(&self, filter: &SubscriptionFilter, number: u32) {
-        if let Some(block) = IdBlock::stored(key_of(&filter.to_string()), number) {
-            self.id_blocks.lock().insert(filter.clone(), block);
-        }
-    }
-
-    /// Frees the block of a subscription that has ended.
-    pub fn free_id_block(&self, filter: &SubscriptionFilter) {
-        self.id_blocks.lock().remove(filter);
+    /// The packet ids of the shared subscriptions. Last in the lock order.
+    pub fn id_blocks(&self) -> MutexGuard<'_, IdBlocks> {
+        self.id_blocks.lock()
     }
 
     /// Tells whether the queue has unread copies from before this connection, or from before the last catch-up.

@@ -6,6 +6,7 @@ mod acks;
 mod counters;
 mod durable;
 mod flush;
+mod id_blocks;
 mod limits;
 mod output;
 mod registry;

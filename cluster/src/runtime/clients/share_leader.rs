@@ -52,7 +52,7 @@ struct InFlight {
 impl GroupLeader {
     pub async fn run_shares(self) {
         let (mut look, mut ask) = (tick::interval(LOOK_EVERY), tick::interval(ASK_EVERY));
-        let mut has_shut_lanes = false;
+        let mut may_have_shut_lanes = false;
         let (answered, mut answers) = mpsc::channel(2 * MOVES_MAX);
         let mut in_flight = InFlight {
             duties: ShareDuties::default(),
@@ -73,7 +73,7 @@ impl GroupLeader {
             }
             led = leads;
             tokio::select! {
-                () = self.replica.machine.sharing() => {}
+                () = self.replica.machine.sharing() => may_have_shut_lanes = true,
                 Some(first) = answers.recv() => {
                     let mut copies = vec![first];
                     copies.extend(std::iter::from_fn(|| answers.try_recv().ok()));
@@ -85,13 +85,13 @@ impl GroupLeader {
                 },
                 Some(share) = mending.next() => drop(mended.remove::<Bytes>(&share)),
                 Some(_) = ending.next() => {}
-                _ = ask.tick(), if leads && has_shut_lanes => {
+                _ = ask.tick(), if leads && may_have_shut_lanes => {
                     let awaited = self.awaited_lanes().into_iter().flatten();
                     let awaited = awaited.filter(|share| mended.len() < MENDED_MAX && mended.insert(share.clone()));
                     mending.extend(awaited.map(|share| self.follow_home(share)));
                 }
                 _ = look.tick() => if leads {
-                    has_shut_lanes = self.awaited_lanes().is_some();
+                    may_have_shut_lanes = self.awaited_lanes().is_some();
                     ending.extend(ending.is_empty().then(|| self.end_orphaned_lanes()));
                     self.end_former(&mut in_flight);
                     self.end_unused();

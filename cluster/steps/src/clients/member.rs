@@ -43,6 +43,8 @@ pub struct ShareTerms {
     pub lane_wish: LaneWish,
     /// How many packet ids the member has for this subscription.
     pub ids: u32,
+    /// How many it has for added lanes.
+    pub added_ids: u32,
 }
 
 impl ShareTerms {
@@ -85,8 +87,9 @@ impl ShareTerms {
 
 /// The command for the other lanes, after the home group has answered `join` with its own lane. The route must not be set before
 /// all lanes have accepted it: a missing lane would let messages pass the queue by.
-pub fn join_of_lanes(join: JoinShare, lane: ShareLane) -> JoinShare {
+pub fn join_of_lanes(join: JoinShare, lane: ShareLane, added_ids: u32) -> JoinShare {
     JoinShare {
+        ids: if lane.added { added_ids } else { join.ids },
         lane: Some(ShareLane {
             home: false,
             ..lane

@@ -9,6 +9,8 @@ use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_state::ledger::{BatchStream, WINDOW};
 use flotte_proto::{Batch, BatchReply, batch_reply};
 
+use super::Reply;
+
 /// Pause before a batch without an answer is sent again.
 const RETRY: Duration = Duration::from_millis(20);
 /// Bounds of one batch.
@@ -56,8 +58,9 @@ pub struct Pending {
 /// The outcome of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// The batch was applied at this log index. Holds the tickets with their replies.
-    Applied(u64, Vec<(T, Bytes)>),
+    /// The batch was applied. Holds the tickets that are due, with log index and reply. Tickets come in the order of their
+    /// commands, so those of a batch wait for the replies to all earlier batches.
+    Applied(Vec<(T, Reply)>),
     /// Nothing to report: the batch will be resent, or its reply was already handled.
     Nothing,
     /// The batch got no reply. Nothing is sent until the caller reports [`Core::handle_retry`], after this delay.
@@ -108,6 +111,8 @@ struct Flight<T> {
     sent: bool,
     /// All commands are lazy.
     is_lazy: bool,
+    /// The log index and the replies, while an earlier batch has none.
+    applied: Option<(u64, Vec<Bytes>)>,
 }
 
 impl<T> Core<T> {
@@ -233,6 +238,7 @@ impl<T> Core<T> {
             tickets: Vec::new(),
             sent: true,
             is_lazy: true,
+            applied: None,
         };
         let bytes_max = match self.stream {
             BatchStream::Usual => BATCH_BYTES_MAX,
@@ -259,31 +265,32 @@ impl<T> Core<T> {
     }
 
     fn applied(&mut self, sequence: u64, index: u64, replies: Vec<Bytes>) -> Outcome<T> {
-        let Some(at) = self
-            .in_flight
-            .iter()
-            .position(|flight| flight.sequence == sequence)
-        else {
+        let mut flights = self.in_flight.iter_mut();
+        let Some(flight) = flights.find(|flight| flight.sequence == sequence) else {
             return Outcome::Nothing;
         };
-        let Some(flight) = self.in_flight.remove(at) else {
-            return Outcome::Nothing;
-        };
-        self.pending.commands -= flight.tickets.len();
-        self.pending.bytes -= flight.bytes;
         debug_assert_eq!(
             flight.tickets.len(),
             replies.len(),
             "one reply for each command"
         );
-        Outcome::Applied(index, flight.tickets.into_iter().zip(replies).collect())
+        (flight.applied, flight.sent) = (Some((index, replies)), true);
+        let mut due = Vec::new();
+        while let Some(flight) = self.in_flight.pop_front_if(|one| one.applied.is_some()) {
+            self.pending.commands -= flight.tickets.len();
+            self.pending.bytes -= flight.bytes;
+            let (index, replies) = flight.applied.unwrap_or_default();
+            let replies = replies.into_iter().map(|reply| (index, reply));
+            due.extend(flight.tickets.into_iter().zip(replies));
+        }
+        Outcome::Applied(due)
     }
 
     fn resend_after(&mut self, last: u64) {
         for flight in self
             .in_flight
             .iter_mut()
-            .filter(|flight| flight.sequence > last)
+            .filter(|flight| flight.sequence > last && flight.applied.is_none())
         {
             flight.sent = false;
         }
@@ -347,10 +354,10 @@ mod tests {
             (1, 2, 2)
         );
         let outcome = core.handle_reply(2, applied(&second));
-        assert_eq!(
-            outcome,
-            Outcome::Applied(9, vec![(2, Bytes::from("2")), (3, Bytes::from("3"))])
-        );
+        assert_eq!(outcome, Outcome::Applied(Vec::new()));
+        let replies = [1, 2, 3].map(|one: u32| (one, (9, Bytes::from(one.to_string()))));
+        let outcome = core.handle_reply(1, applied(&first));
+        assert_eq!(outcome, Outcome::Applied(replies.into()));
     }
 
     #[test]
@@ -436,7 +443,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Every command is applied once and in order, even if batches are lost, duplicated or reordered.
+        /// Every command is applied and answered once and in order, even if batches are lost, duplicated or reordered.
         #[test]
         fn each_command_is_applied_once_in_order(fates in proptest::collection::vec(0_u8..5, 1..200)) {
             let (mut core, mut ledger, mut log, mut answered) = (core(), Ledger::default(), Vec::new(), Vec::new());
@@ -468,7 +475,7 @@ mod tests {
                 };
                 if fate == 2 {
                     core.handle_lost(batch.sequence);
-                } else if let Outcome::Applied(_, tickets) = core.handle_reply(batch.sequence, reply) {
+                } else if let Outcome::Applied(tickets) = core.handle_reply(batch.sequence, reply) {
                     answered.extend(tickets.into_iter().map(|(ticket, _)| ticket));
                 }
                 assert!(round < 9_999, "it never ends");
@@ -476,7 +483,6 @@ mod tests {
             assert_eq!(core.pending(), Pending::default());
             let expected: Vec<Bytes> = (0..40).map(|t: u32| Bytes::from(t.to_string())).collect();
             assert_eq!(log, expected);
-            answered.sort_unstable();
             assert_eq!(answered, (0..40).collect::<Vec<_>>());
         }
     }

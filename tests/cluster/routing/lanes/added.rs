@@ -1,15 +1,20 @@
 //! A queue gets its lanes while it works.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use flotte_tests::cluster::steady;
-use flotte_tests::{Cluster, Launch, Version, admin, block_on, connect, publish, until};
+use flotte_tests::{
+    Client, Cluster, Launch, Version, admin, block_on, connect, publish, pubrel, until,
+};
 use futures::future::join_all;
 use serde_json::Value;
 
-use super::{DEVICES, STEP, addresses, assert_rounds, lanes_of, report, worker};
+use super::{DEVICES, addresses, assert_rounds, lanes_of, report, worker};
 use crate::backup::{backup, come_back, leave_session, restore};
 use crate::common::{ctl, numbers, reconnect, take};
+use crate::routing::durable_shares::open_jobs;
 use crate::routing::shared::RECOVERY;
 
 const FILTER: &str = "$share/g/reports";
@@ -18,29 +23,44 @@ fn add_lanes(cluster: &Cluster, filter: &str) -> (String, Option<i32>) {
     ctl(cluster.nodes[0].admin(), &["shares", "lanes", filter])
 }
 
-/// The devices never pause, so the cut meets messages in flight.
+/// The devices never pause, and have several messages in flight, through the cut and on the detour.
 #[test]
 fn each_publisher_keeps_its_order_while_the_queue_gets_lanes() {
+    const WINDOW: u64 = 10;
+    const SPAN: u64 = 1_000_000;
     for qos in [1, 2] {
         block_on(async {
             let cluster = Cluster::start_with(steady);
             let nodes = addresses(&cluster);
             let mut member = worker(nodes[0], "worker", 20).await;
             member.subscribe(FILTER, qos).await;
-            report(&nodes, "reports", qos, 0..20).await;
-            let end = AtomicU64::new(STEP);
-            let devices = (0..DEVICES).zip(nodes.iter().cycle());
+            let has_lanes = AtomicBool::new(false);
+            let devices = (0..6).zip(nodes.iter().cycle());
             let devices = devices.map(async |(device, node)| {
                 let id = format!("device-{device}");
                 let mut client = reconnect(*node, Version::V5, connect(id)).await;
                 client.patience = RECOVERY;
-                let mut round = 20;
-                while round < end.load(Ordering::Relaxed) {
-                    let report = publish("reports").payload((device * STEP + round).to_string());
-                    client.publish(report.qos_bits(qos, 1)).await;
-                    round += 1;
+                let (mut sent, mut windows_left) = (0, 20);
+                while windows_left > 0 {
+                    windows_left -= u32::from(has_lanes.load(Ordering::Relaxed));
+                    let ids = 1..=WINDOW as u16;
+                    for (id, round) in ids.clone().zip(sent..) {
+                        let report =
+                            publish("reports").payload((device * SPAN + round).to_string());
+                        client.send(report.qos_bits(qos, id)).await;
+                        // The messages then fall into different batches.
+                        tokio::time::sleep(Duration::from_millis(1)).await;
+                    }
+                    for id in ids.clone() {
+                        client.recv_ack(3 + qos, id).await;
+                    }
+                    for id in ids.filter(|_| qos == 2) {
+                        client.send(pubrel(id)).await;
+                        client.recv_ack(7, id).await;
+                    }
+                    sent += WINDOW;
                 }
-                round
+                sent
             });
             let admin = cluster.nodes[0].admin();
             let change = async {
@@ -48,22 +68,64 @@ fn each_publisher_keeps_its_order_while_the_queue_gets_lanes() {
                     tokio::task::spawn_blocking(move || ctl(admin, &["shares", "lanes", FILTER]));
                 let (said, code) = added.await.unwrap();
                 assert!(code == Some(0) && said.contains("8 lanes"), "{said}");
-                end.store(0, Ordering::Relaxed);
+                has_lanes.store(true, Ordering::Relaxed);
             };
-            let (rounds, ()) = tokio::join!(join_all(devices), change);
-            let got = numbers(&take(&mut member, rounds.iter().sum::<u64>() as usize).await);
-            for (device, end) in (0..).zip(rounds) {
-                let own = got.iter().filter(|number| *number / STEP == device);
+            let (sent, ()) = tokio::join!(join_all(devices), change);
+            let got = numbers(&take(&mut member, sent.iter().sum::<u64>() as usize).await);
+            for (device, end) in (0..).zip(sent) {
+                let own = got.iter().filter(|number| *number / SPAN == device);
                 assert_eq!(
-                    Vec::from_iter(own.map(|number| number % STEP)),
+                    Vec::from_iter(own.map(|number| number % SPAN)),
                     Vec::from_iter(0..end)
                 );
             }
-            report(&nodes, "reports", qos, 0..1).await;
-            assert_rounds(&numbers(&take(&mut member, DEVICES as usize).await), 0..1);
             lanes_of(admin, FILTER, 0, 8).await;
         });
     }
+}
+
+async fn open_ids(member: &mut Client, count: usize) -> BTreeSet<(u64, u16)> {
+    let jobs = open_jobs(member, count).await.into_iter();
+    jobs.map(|(job, id, _)| (job, id)).collect()
+}
+
+/// The worker acknowledges nothing. The queues get their lanes in the other order than the worker joins them.
+#[test]
+fn a_worker_of_two_queues_keeps_its_window_and_the_packet_ids_of_its_open_jobs() {
+    const JOBS: usize = 100;
+    block_on(async {
+        let node = Launch::new("ids").start();
+        let mut member = worker(node.mqtt(), "worker", 1_000).await;
+        let mut device = reconnect(node.mqtt(), Version::V5, connect("device-1")).await;
+        let mut jobs = BTreeSet::new();
+        let mut send = async |member: &mut Client, topic: &str, count: usize| {
+            for number in jobs.len()..jobs.len() + count {
+                device
+                    .publish(publish(topic).qos1(1).payload(number.to_string()))
+                    .await;
+            }
+            jobs.extend(open_ids(member, count).await);
+        };
+        for topic in ["a", "b"] {
+            member.subscribe(format!("$share/g/{topic}"), 1).await;
+        }
+        for topic in ["a", "b"] {
+            send(&mut member, topic, 3).await;
+        }
+        for topic in ["b", "a"] {
+            let filter = format!("$share/g/{topic}");
+            assert_eq!(ctl(node.admin(), &["shares", "lanes", &filter]).1, Some(0));
+            send(&mut member, topic, JOBS).await;
+            let lanes = lanes_of(node.admin(), &filter, JOBS as u64 + 3, 8).await;
+            assert!(
+                lanes.contains(&(JOBS as u64)),
+                "the device must use an added lane"
+            );
+        }
+        member.leave().await;
+        let mut member = worker(node.mqtt(), "worker", 1_000).await;
+        assert_eq!(open_ids(&mut member, jobs.len()).await, jobs);
+    });
 }
 
 #[test]

@@ -7,7 +7,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lanes::WIDE_IDS;
 use super::plan::Fault;
 use super::record::{Delivery, End, Message, Record, Role};
 use crate::schedule::{MINORITY_GRACE_MS, NODE_DOWN_AFTER_MS};
@@ -132,10 +131,7 @@ fn arrivals(record: &Record, client: &str) -> Vec<String> {
         let Some(former_id) = packet_ids.insert(delivery.message, delivery.packet_id) else {
             continue;
         };
-        let has_new_ids = record.has_added_lanes
-            && record.roles[client] == Role::SoleMember
-            && !WIDE_IDS.contains(&former_id);
-        let is_same_copy = delivery.dup && (delivery.packet_id == former_id || has_new_ids);
+        let is_same_copy = delivery.dup && delivery.packet_id == former_id;
         if message.qos == 2 {
             found.push(format!(
                 "P2: {client} got a duplicate: {delivery:?} {message:?}"

@@ -37,7 +37,7 @@ pub(super) async fn restore(
         // First of all, so that a subscription without a stored block does not take the block of another.
         for one in &shares {
             if let Some((stored, known)) = session.stored().zip(subscription_from(one)) {
-                stored.restore_id_block(&known.filter, one.id_block);
+                stored.id_blocks().restore(&known.filter, one.id_block);
             }
         }
         serve(shared, session, shares);

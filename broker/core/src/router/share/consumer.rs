@@ -23,9 +23,9 @@ pub(in crate::router) struct ShareConsumer {
     pub(super) session: Weak<Session>,
     pub(super) member: ShareMembership,
     /// Set for a durable session, whose packet ids outlive the connection.
-    ids: Option<IdBlock>,
-    /// Replaces `ids` in a queue that has got lanes later.
-    pub(super) lane_ids: OnceLock<IdBlock>,
+    pub(super) ids: Option<IdBlock>,
+    /// The ids of added lanes, from their first job on.
+    added_ids: OnceLock<Option<IdBlock>>,
     pub(super) holding: Holding,
 }
 
@@ -38,7 +38,6 @@ pub(super) struct Assigned {
     pub bytes: usize,
     /// The QoS of the subscription. Rules go by it, not by that of the job.
     granted_qos: QoS,
-    packet_id: Option<PacketId>,
 }
 
 /// A copy in flight to a member. Dropping it reports its outcome to the session group.
@@ -67,7 +66,7 @@ impl ShareConsumer {
             session: Arc::downgrade(session),
             member,
             ids,
-            lane_ids: OnceLock::new(),
+            added_ids: OnceLock::new(),
             holding: Holding::default(),
         });
         let watcher: Arc<dyn QueueWatcher> = Arc::clone(&consumer) as _;
@@ -75,10 +74,17 @@ impl ShareConsumer {
         is_newest.then_some(consumer)
     }
 
-    /// The packet ids for a queue with this number of lanes.
-    pub(super) fn ids_for(&self, lanes: u32) -> Option<IdBlock> {
-        let lane_ids = self.lane_ids.get().filter(|_| lanes > 0);
-        lane_ids.copied().or(self.ids)
+    fn ids_of(&self, lane: LaneId) -> Option<IdBlock> {
+        let take = || {
+            let session = self.session.upgrade()?;
+            let mut blocks = session.stored()?.id_blocks();
+            Some(blocks.take_for_added_lanes(self.member.filter()))
+        };
+        let block = match lane.is_added {
+            true => *self.added_ids.get_or_init(take),
+            false => self.ids,
+        };
+        Some(block?.of_lane(lane.group.0, lane.count))
     }
 
     /// Reads the messages assigned to the member, and writes as many as the client accepts.
@@ -114,11 +120,8 @@ impl Assigned {
             .as_ref()
             .map_or(0, |one| one.held_bytes() as usize);
         consumer.router.fetched.add(&consumer.holding, bytes);
-        let ids = consumer.ids_for(lane.count);
-        let ids = ids.map(|ids| ids.of_lane(lane.group.0, lane.count));
         Assigned {
             consumer: Arc::clone(consumer),
-            packet_id: ids.map(|ids| ids.packet_id(copy.sequence)),
             lane,
             copy,
             bytes,
@@ -241,7 +244,8 @@ impl SharedCopy for Fetched {
     }
 
     fn packet_id(&self) -> Option<PacketId> {
-        self.job.packet_id
+        let ids = self.job.consumer.ids_of(self.job.lane)?;
+        Some(ids.packet_id(self.job.copy.sequence))
     }
 
     fn is_stored(&self) -> bool {

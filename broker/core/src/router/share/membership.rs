@@ -54,6 +54,7 @@ impl Member {
         for (at, (group, joined)) in member.lanes().enumerate() {
             let terms = LaneTerms {
                 is_home: at == 0,
+                reports_takes: at == 0 && member.has_added_lanes(),
                 is_rejoining: joined < version,
                 ..self.terms
             };

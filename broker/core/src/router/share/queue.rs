@@ -65,12 +65,6 @@ impl Router {
         let lanes = self.lanes_for(filter, name.as_str(), window);
         let lane_wish = self.lanes.wish(name.as_str(), window);
         let consumer = self.consumer(session, filter, lanes)?;
-        let route = self.cluster().queue_route(filter);
-        if let Some(stored) = session.stored()
-            && route.is_some_and(|route| route.added_ms > 0)
-        {
-            (consumer.lane_ids).get_or_init(|| stored.widen_id_block(filter));
-        }
         let owner = QueueOwner::Share(name.as_str());
         let limits = self.cluster().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
@@ -115,9 +109,10 @@ impl Router {
             lanes,
             lane_wish,
             // A live session numbers its messages by itself.
-            ids: consumer
-                .ids_for(lanes)
-                .map_or(u16::MAX.into(), IdBlock::ids),
+            ids: consumer.ids.map_or(u16::MAX.into(), IdBlock::ids),
+            added_ids: session.stored().map_or(u16::MAX.into(), |stored| {
+                stored.id_blocks().for_added_lanes(filter).ids()
+            }),
         };
         Some(consumer.member.join(terms, added.rights))
     }
@@ -179,7 +174,7 @@ impl Router {
         let stored = session
             .stored()
             .filter(|_| filter.share.is_some() && self.has_exact_queues());
-        stored.map_or(0, |stored| stored.id_block(filter, 0).number())
+        stored.map_or(0, |stored| stored.id_blocks().own(filter, false).number())
     }
 
     pub(super) fn has_exact_queues(&self) -> bool {
@@ -193,9 +188,11 @@ impl Router {
         filter: &SubscriptionFilter,
         lanes: u32,
     ) -> Option<Arc<ShareConsumer>> {
+        let route = self.cluster().queue_route(filter);
+        let is_divided = lanes > 0 && route.is_none_or(|route| route.added_ms == 0);
         let ids = session
             .stored()
-            .map(|stored| stored.id_block(filter, lanes));
+            .map(|stored| stored.id_blocks().own(filter, is_divided));
         let mut consumers = self.consumers.lock();
         let known = consumers
             .get(filter)
@@ -234,7 +231,7 @@ impl Router {
         filter: &SubscriptionFilter,
     ) {
         if let Some(stored) = session.stored() {
-            stored.free_id_block(filter);
+            stored.id_blocks().free(filter);
         }
         let mut consumers = self.consumers.lock();
         let Some(all) = consumers.get_mut(filter) else {

@@ -39,7 +39,8 @@ impl IdBlock {
     pub fn choose(hash: u64, others: impl Iterator<Item = Self>) -> Self {
         let mut users = [0usize; BLOCKS as usize];
         for other in others.filter(|other| other.place < BLOCKS) {
-            users[other.place as usize] += 1;
+            let covered = other.place..other.place + other.ids / BLOCK_IDS;
+            covered.for_each(|place| users[place as usize] += 1);
         }
         let places = (0..BLOCKS).map(|step| (hash % BLOCKS + step) % BLOCKS);
         let place = places.min_by_key(|place| users[*place as usize]);
@@ -52,6 +53,28 @@ impl IdBlock {
             return Self::choose(hash, others);
         }
         Self::at(hash, BLOCKS)
+    }
+
+    /// Chooses further ids for a subscription whose queue has got lanes: the wide block, or else the longest run of free blocks up
+    /// to that size. The result is not stored, and has no number of its own. It shares the wide block if nothing is free.
+    pub fn choose_added(hash: u64, taken: &[Self]) -> Self {
+        let wide = Self::at(hash, BLOCKS);
+        let lengths = (1..=WIDE_IDS / BLOCK_IDS).rev();
+        let runs = lengths.flat_map(|blocks| {
+            (0..=BLOCKS - blocks).map(move |place| Self {
+                ids: blocks * BLOCK_IDS,
+                ..Self::at(hash, place)
+            })
+        });
+        let is_free = |one: &Self| !taken.iter().any(|other| other.overlaps(*one));
+        std::iter::once(wide)
+            .chain(runs)
+            .find(is_free)
+            .unwrap_or(wide)
+    }
+
+    fn overlaps(self, other: Self) -> bool {
+        self.offset < other.offset + other.ids && other.offset < self.offset + self.ids
     }
 
     /// The block that was stored as `number`, or `None` if that names no block.

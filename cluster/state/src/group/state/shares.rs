@@ -126,6 +126,8 @@ impl GroupState {
             shares.pass_gate(text, gate, &mut apply);
             effects.add(apply.updates);
         }
+        // The leader must begin to ask for the gate.
+        effects.moves |= is_new && head.lane.is_some_and(|lane| lane.added);
         let has_ended = |progress| self.ended_shares.has_ended_at(&head.share, progress);
         let unassigned = order.unattended.is_some_and(has_ended);
         SetLaneReply { exists, unassigned }

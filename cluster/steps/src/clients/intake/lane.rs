@@ -40,6 +40,8 @@ pub struct LaneTerms {
     pub window: u32,
     /// Set for one lane of each subscription.
     pub is_home: bool,
+    /// The lane must learn of each take. The home group of added lanes lets those go on once its jobs are sent.
+    pub reports_takes: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,
     /// The subscription has QoS 2, so no other member gets a job once it is taken.
@@ -122,6 +124,7 @@ impl<K, C> Lane<K, C> {
             self.is_outdated = true;
             self.waiting.clear();
         }
+        self.must_report |= terms.reports_takes && !self.terms.reports_takes;
         self.terms = terms;
     }
 
@@ -188,6 +191,7 @@ impl<K, C> Lane<K, C> {
         let job = self.waiting.pop_front()?.job;
         self.report.taken_end = job.number + 1;
         self.report.credit = self.credit().saturating_sub(1);
+        self.must_report |= self.terms.reports_takes;
         Some(job)
     }
 

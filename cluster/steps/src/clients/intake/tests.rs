@@ -222,6 +222,7 @@ fn without_credit_a_busy_connection_defers_single_jobs() {
 }
 
 const BOUND: LaneTerms = LaneTerms {
+    reports_takes: false,
     window: 1,
     is_home: true,
     is_bound: true,

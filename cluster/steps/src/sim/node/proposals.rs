@@ -172,8 +172,8 @@ impl Process {
                 self.end_incarnation(ctx, "it is removed");
             }
             Outcome::Refused(why) => ctx.oracle.fail("refused", format!("{me}: {why}")),
-            Outcome::Applied(index, replies) => {
-                for ((ordinal, then), reply) in replies {
+            Outcome::Applied(replies) => {
+                for ((ordinal, then), (index, reply)) in replies {
                     ctx.oracle
                         .resolved((group, stream, me), ordinal, index, &reply);
                     then(self, ctx, (index, reply));

@@ -29,8 +29,6 @@ pub struct Jobs {
     pub grows_at: Option<u64>,
     /// The connections that join again only for the added lanes, by share, client and epoch.
     pub followers: BTreeSet<(Bytes, Bytes, u64)>,
-    /// The jobs that were sent before their queue got lanes. A repeat may have another packet id.
-    pub sent_without_lanes: BTreeSet<usize>,
     /// All nodes have the newest feature level from the start.
     pub is_newest: bool,
     all: Vec<Job>,
@@ -271,7 +269,7 @@ impl Jobs {
             // With several members, another one may have held the job in between.
             if is_owed && (filter.strategy.is_none() || filter.subscribers.len() == 1) {
                 counts.same_ids += u64::from(filter.strategy.is_some());
-                if id != *first_id && !self.sent_without_lanes.contains(&number) || !dup {
+                if id != *first_id || !dup {
                     return Err((
                         "packet id",
                         format!("it had {first_id}, and has {id} with DUP {dup}"),

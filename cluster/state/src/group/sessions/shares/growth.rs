@@ -15,11 +15,12 @@ use super::affinity::score;
 use super::member::{Given, Member, WIDE_WINDOW_MIN};
 use super::moves::Moves;
 use super::share::Share;
-use super::stalls::STALL_MS;
 use super::{Apply, Shares};
 
-/// The most cleared members that a gate names. Replies are state, so they must be small.
-const CLEARED_MAX: usize = 256;
+/// The most members in each list of a gate. Replies are state, so they must be small.
+const NAMED_MAX: usize = 256;
+/// How long a member may keep an old job before it gets later ones. It may wait for a whole batch.
+const KEPT_MAX_MS: u64 = 1_000;
 /// How long a lane that may open waits for members that only the home group has.
 const JOINED_WITHIN_MS: u64 = 5_000;
 
@@ -80,16 +81,14 @@ impl Shares {
     pub fn gate(&mut self, text: &[u8], now_ms: u64) -> Option<LaneGate> {
         let share = self.all.get_mut(str::from_utf8(text).ok()?)?;
         share.lane.filter(|lane| lane.added && lane.home)?;
-        let mut cleared = match share.growth {
+        let mut gate = match share.growth {
             Some(growth) => share.review_old_jobs(growth.cut_ms?, &self.moves, now_ms),
-            None => Vec::new(),
+            None => LaneGate::default(),
         };
-        cleared.truncate(CLEARED_MAX);
-        Some(LaneGate {
-            open: share.growth.is_none(),
-            cleared,
-            members: share.members_hash(),
-        })
+        gate.cleared.truncate(NAMED_MAX);
+        gate.stalled.truncate(NAMED_MAX);
+        (gate.open, gate.members) = (share.growth.is_none(), share.members_hash());
+        Some(gate)
     }
 
     /// Applies the gate of the home group to this group's lane.
@@ -171,9 +170,9 @@ impl Share {
         }
     }
 
-    /// Returns the cleared members, and ends the growth if nobody needs to wait any more. A member that keeps an old job for ten
-    /// seconds is cleared too. If that job comes back, it may follow later ones.
-    fn review_old_jobs(&mut self, cut_ms: u64, moves: &Moves, now_ms: u64) -> Vec<u64> {
+    /// Returns the cleared and the stalled members, and ends the growth if nobody needs to wait any more. If a cleared member gives
+    /// an old job back, that may follow later ones.
+    fn review_old_jobs(&mut self, cut_ms: u64, moves: &Moves, now_ms: u64) -> LaneGate {
         let is_old_time = |since_ms: u64| since_ms <= cut_ms;
         let is_old = |sequence: u64| {
             let message = self.message(sequence);
@@ -190,33 +189,43 @@ impl Share {
                 || parked.any(|one| is_old_time(one.chunk.summary.oldest_ms))
         };
         let waits = is_ahead(0) || self.returned.waiting().first().copied().is_some_and(is_old);
-        // Whether no old job waits for each member, and whether it holds one.
+        // Whether each member has been sent all its old jobs, and whether it still holds one.
         let findings = Vec::from_iter(self.members.iter().map(|one| {
-            let jobs = || one.given(0).filter_map(|(_, given, _)| is_old_job(given));
+            let jobs = one.given(0);
+            let jobs =
+                jobs.filter_map(|(number, given, _)| Some((number, given, is_old_job(given)?)));
+            let jobs = Vec::from_iter(jobs);
             // A member gets its oldest job first.
-            let is_past = || one.has_capacity() || jobs().last() == Some(false);
-            let is_through = one.node.is_some()
-                && one.stray_moves.is_empty()
-                && (!waits || is_past() && !is_ahead(one.passed_chunks));
-            (is_through, jobs().any(|is_old| is_old))
+            let is_past = one.has_capacity() || jobs.last().is_some_and(|(.., is_old)| !is_old);
+            let taken_end = one.credit.map_or(0, |credit| credit.taken_end);
+            let mut old = jobs.iter().filter(|(.., is_old)| *is_old);
+            let holds = old.clone().next().is_some();
+            let are_sent = old.all(|(number, given, _)| {
+                matches!(given, Given::Here(..)) && *number < taken_end.max(one.repeated_end)
+            });
+            let is_ready = one.node.is_some() && one.stray_moves.is_empty() && !one.is_stalled;
+            let is_awaited = waits && (!is_past || is_ahead(one.passed_chunks));
+            (is_ready && are_sent && !is_awaited, holds)
         }));
-        let mut cleared = Vec::new();
+        let mut gate = LaneGate::default();
         for (member, (is_through, holds)) in self.members.iter_mut().zip(findings) {
             member.through_ms = is_through.then(|| member.through_ms.unwrap_or(now_ms));
-            let is_cleared = |since_ms: u64| !holds || now_ms >= since_ms + STALL_MS;
+            let is_cleared = |since_ms: u64| !holds || now_ms >= since_ms + KEPT_MAX_MS;
             if member.through_ms.is_some_and(is_cleared) {
-                cleared.push(member.connection_hash());
+                gate.cleared.push(member.connection_hash());
+            } else if member.is_stalled && !waits {
+                gate.stalled.push(member.connection_hash());
             }
         }
-        let are_all_cleared = !cleared.is_empty() && cleared.len() == self.connected().count();
-        if !self.has_old_jobs() || !waits && are_all_cleared {
-            self.growth = None;
-            self.members
-                .iter_mut()
-                .for_each(|one| one.through_ms = None);
-            cleared.clear();
+        let are_all_cleared = gate.cleared.len() == self.connected().count().max(1);
+        if self.has_old_jobs() && (waits || !are_all_cleared) {
+            return gate;
         }
-        cleared
+        self.growth = None;
+        for member in &mut self.members {
+            member.through_ms = None;
+        }
+        LaneGate::default()
     }
 
     /// With affinity, the lane must know the same members as the home group. Otherwise it would choose others.
@@ -229,9 +238,11 @@ impl Share {
             self.growth = None;
         }
         for member in &mut self.members {
-            let is_cleared = agrees && gate.cleared.contains(&member.connection_hash());
-            member.is_shut &= !(opens || is_cleared);
+            let hash = member.connection_hash();
+            member.is_shut &= !(opens || agrees && gate.cleared.contains(&hash));
+            member.is_stalled |= member.is_shut && agrees && gate.stalled.contains(&hash);
         }
+        self.handle_members_changed();
     }
 
     fn connected(&self) -> impl Iterator<Item = &Member> {

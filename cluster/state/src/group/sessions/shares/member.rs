@@ -87,7 +87,7 @@ pub(super) struct Member {
     pub old_rights_end: u64,
     /// This added lane gives the member no jobs yet: see `growth`.
     pub is_shut: bool,
-    /// In the home group of added lanes, the state time since which no old job waits for the member.
+    /// In the home group of added lanes, the state time since which the member has been sent all its old jobs.
     pub through_ms: Option<u64>,
     /// The number that the next message gets.
     end: u64,

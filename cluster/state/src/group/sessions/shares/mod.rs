@@ -444,7 +444,9 @@ impl Share {
         node: NodeRef,
         context: &mut ShareContext<'_>,
     ) -> Option<GroupWants> {
-        let terms = Terms::in_lane(join, self.lanes());
+        // Added lanes change nothing for the members of the home group, so their open jobs keep their packet ids.
+        let dividing = self.lane.filter(|lane| !(lane.added && lane.home));
+        let terms = Terms::in_lane(join, dividing.map_or(0, |lane| lane.count));
         let at = self.place_of(&join.client).unwrap_or_else(|| {
             let member = Member::new(&self.text, &join.client, terms, self.next_number);
             self.members.push(member);

@@ -146,14 +146,36 @@ fn a_sole_member_gets_the_jobs_of_a_lane_after_all_old_jobs_from_the_disk() {
 }
 
 #[test]
-fn a_member_that_keeps_an_old_job_holds_up_only_itself_and_for_ten_seconds() {
+fn a_member_that_keeps_old_jobs_holds_up_only_itself_until_a_second_after_they_are_sent() {
     let mut grown = Grown::of(workers(2, ShareStrategy::InTurn, 20));
     grown.lane.publish(20, None);
     (0..2).for_each(|member| grown.lane.join(member));
     grown.home.work(1, usize::MAX);
-    assert!(!grown.ask() && !grown.is_served(0) && grown.is_served(1));
-    grown.home.rig.now_ms += 10_000;
+    for _ in 0..2 {
+        assert!(!grown.ask() && !grown.is_served(0) && grown.is_served(1));
+        grown.home.rig.now_ms += 60_000;
+    }
+    grown.home.take(0);
+    assert!(!grown.ask() && !grown.is_served(0));
+    grown.home.rig.now_ms += 1_000;
     assert!(grown.ask() && grown.is_served(0));
+}
+
+#[test]
+fn a_member_that_has_lost_its_place_among_the_old_jobs_loses_it_in_the_lanes_too() {
+    let mut grown = Grown::of(workers(2, ShareStrategy::WaitByTopic, 48));
+    grown.lane.publish(24, None);
+    (0..2).for_each(|member| grown.lane.join(member));
+    grown.home.work(1, usize::MAX);
+    grown.ask();
+    grown.home.wait();
+    grown.ask();
+    grown.lane.work(1, usize::MAX);
+    assert!(grown.lane.done[1].len() < 24, "its old jobs come first");
+    grown.home.work(1, usize::MAX);
+    grown.ask();
+    grown.lane.work(1, usize::MAX);
+    assert_eq!(grown.lane.done[1].len(), 24);
 }
 
 #[test]

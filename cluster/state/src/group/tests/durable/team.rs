@@ -198,6 +198,16 @@ impl Team {
         self.report(member, Some(0));
     }
 
+    /// Reports that the member's node has sent all its jobs.
+    pub fn take(&mut self, member: usize) {
+        let intake = IntakeReport {
+            taken_end: self.jobs(member).last().map_or(0, |job| job.sequence + 1),
+            credit: u32::MAX,
+            gives_back: None,
+        };
+        self.settle(member, Vec::new(), Some(intake));
+    }
+
     fn report(&mut self, member: usize, gives_back: Option<u32>) {
         let mut jobs = self.jobs(member);
         jobs.retain(|job| !self.may_read(member, job));

@@ -34,8 +34,8 @@ pub(super) struct Member {
     key: QueueKey,
     pub watcher: Arc<[u8]>,
     pub has_updates: bool,
-    /// In the home group: a join has begun while the route had lanes.
-    has_followed: bool,
+    /// The meta index of the route to added lanes at the last join.
+    followed: Option<u64>,
     /// The log index of the first join, and the number of lanes that its reply named.
     joined: Rc<Cell<(u64, u32)>>,
     /// One past the number of the last copy that was read.
@@ -139,7 +139,10 @@ impl Process {
                 .collect();
                 let left = Rc::new((Cell::new(others.len()), Cell::new(Some(routed))));
                 for group in others {
-                    let (join, left) = (join_of_lanes(join.clone(), lane), Rc::clone(&left));
+                    let (join, left) = (
+                        join_of_lanes(join.clone(), lane, terms.added_ids),
+                        Rc::clone(&left),
+                    );
                     this.join_lane(
                         ctx,
                         conn,
@@ -169,12 +172,12 @@ impl Process {
         join: JoinShare,
         then: impl Then<JoinShareReply>,
     ) -> Option<()> {
-        let has_followed = self
-            .queue_route(place.0)
-            .is_some_and(|one| one.added_ms > 0);
+        let route = self.queue_route(place.0).filter(|one| one.added_ms > 0);
+        let followed = route.map(|route| route.index);
         let terms = LaneTerms {
             window: join.window,
             is_home: join.lane.is_none(),
+            reports_takes: join.lane.is_none() && followed.is_some(),
             ..LaneTerms::default()
         };
         self.session(conn)?
@@ -192,7 +195,7 @@ impl Process {
                 },
                 watcher: Shares::watcher_key(&join.share, &join.client),
                 has_updates: false,
-                has_followed: false,
+                followed: None,
                 joined: Rc::new(Cell::new((NOT_JOINED, 0))),
                 read_end: 0,
                 sent_end: 0,
@@ -200,7 +203,7 @@ impl Process {
                 committed: Arc::default(),
                 held: Vec::new(),
             });
-        member.has_followed = has_followed;
+        member.followed = followed;
         let (joined, watcher) = (Rc::downgrade(&member.joined), Arc::clone(&member.watcher));
         self.flush_acks(ctx, place.1);
         let join = Command::JoinShare(join);
@@ -253,7 +256,8 @@ impl Process {
     fn follow_route(&mut self, ctx: &mut Ctx, conn: usize, place: Place) -> Option<()> {
         let route = self.queue_route(place.0)?;
         let member = self.session(conn)?.members.get(&place)?;
-        (route.added_ms > 0 && route.lanes.home == place.1 && !member.has_followed).then_some(())?;
+        (route.added_ms > 0 && route.lanes.home == place.1 && member.followed != Some(route.index))
+            .then_some(())?;
         if member.joined.get().0 != NOT_JOINED {
             let QueueKey {
                 client,
@@ -318,8 +322,11 @@ impl Process {
             self.settle_shared(ctx, group, &key, &[number], Fate::Accepted);
             return Some(());
         }
-        let ids = IdBlock::choose(filter as u64, std::iter::empty())
-            .of_lane(group.0, member.joined.get().1);
+        let ids = match ctx.oracle.jobs.grows_at {
+            None => own_ids(filter).of_lane(group.0, member.joined.get().1),
+            Some(_) if group == home_of(ctx, filter) => own_ids(filter),
+            Some(_) => added_ids(filter).of_lane(group.0, member.joined.get().1),
+        };
         let (stage, mut delivery) = delivery_of(&copy);
         let held = Arc::new(Held {
             filter: subscription(filter),
@@ -327,9 +334,6 @@ impl Process {
         });
         delivery.share = Some(Arc::clone(&held) as _);
         let job = job_of(&delivery.message.payload)?;
-        if ctx.oracle.jobs.grows_at.is_some() && member.joined.get().1 == 0 {
-            ctx.oracle.jobs.sent_without_lanes.insert(job);
-        }
         member.held.push((number, job, held));
         let _ = outbound.enqueue_at(stage, delivery, 0, written);
         Some(())
@@ -450,6 +454,16 @@ fn now_ms(ctx: &Ctx) -> u64 {
     ctx.now / 1_000_000
 }
 
+fn added_ids(filter: usize) -> IdBlock {
+    let earlier = Vec::from_iter((1..filter).map(added_ids));
+    let own = (0..FILTERS.len()).map(own_ids);
+    IdBlock::choose_added(filter as u64, &Vec::from_iter(own.chain(earlier)))
+}
+
+fn own_ids(filter: usize) -> IdBlock {
+    IdBlock::choose(filter as u64, std::iter::empty())
+}
+
 fn terms(filter: usize) -> ShareTerms {
     ShareTerms {
         options: SubscribeOptions::with_qos(QoS::ExactlyOnce),
@@ -463,5 +477,6 @@ fn terms(filter: usize) -> ShareTerms {
         lanes: 0,
         lane_wish: LaneWish::WantsLanes,
         ids: IdBlock::IDS as u32,
+        added_ids: added_ids(filter).ids(),
     }
 }
