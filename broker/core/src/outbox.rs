@@ -174,19 +174,33 @@ async fn route(
     Some(AllEnqueued { is_done, attempt })
 }
 
-/// The shared subscriptions that have got this message before, in a queue with another number of lanes.
+/// The shared subscriptions that have got this message before, in a queue with another number of lanes. The routes decide whom to ask,
+/// so this asks again if they change meanwhile.
 async fn served_shares(shared: &Shared, message: &Outgoing) -> Option<Vec<SubscriptionFilter>> {
     let (cluster, publisher) = (shared.cluster(), message.publisher.as_bytes());
-    let mut served = Vec::new();
-    for target in cluster.destinations(message.topic.as_str()).0.shares {
-        let (share, filter) = (Some(target.group), target.filter);
-        let filter = SubscriptionFilter { share, filter };
-        let taken = cluster.has_former_queue_taken(&filter, publisher, message.dedup_key?);
-        if taken.await.ok()? {
-            served.push(filter);
+    let routes = || {
+        let shares = cluster
+            .destinations(message.topic.as_str())
+            .0
+            .shares
+            .into_iter();
+        Vec::from_iter(shares.filter_map(|target| {
+            let (share, filter) = (Some(target.group), target.filter);
+            Some((SubscriptionFilter { share, filter }, target.queue_route?))
+        }))
+    };
+    loop {
+        let (asked, mut served) = (routes(), Vec::new());
+        for (filter, _) in &asked {
+            let taken = cluster.has_former_queue_taken(filter, publisher, message.dedup_key?);
+            if taken.await.ok()? {
+                served.push(filter.clone());
+            }
+        }
+        if asked.is_empty() || asked == routes() {
+            return Some(served);
         }
     }
-    Some(served)
 }
 
 fn outgoing(entry: OutboxEntry, key: OutboxKey) -> Option<Outgoing> {

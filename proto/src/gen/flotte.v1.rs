@@ -2943,6 +2943,9 @@ pub struct Enqueue {
     /// Since level 11: `EnqueueReply.generation`, if the home group has sent the message on. It ends with the lanes of that generation.
     #[prost(uint64, tag = "58")]
     pub generation: u64,
+    /// Since level 11: the version of the route, if the message passes the home group on its way to an added lane.
+    #[prost(uint64, tag = "59")]
+    pub detour_version: u64,
 }
 /// Changes the lane of a sink, in the order of the fields. From feature level 10 on.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -138,6 +138,7 @@ impl Router {
             share: Bytes::new(),
             sinks: None,
             generation: 0,
+            detour_version: 0,
         };
 
         for (group, sinks) in groups {

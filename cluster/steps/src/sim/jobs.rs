@@ -63,6 +63,14 @@ fn promises_hold_for_qos_2_and_shares() {
     );
 }
 
+/// In these seeds, a queue with added lanes ends and begins again while a QoS 2 job is repeated.
+#[test]
+fn no_job_is_doubled_when_a_queue_ends_soon_after_it_got_lanes() {
+    for seed in [140, 336] {
+        assert!(simulate(seed, false).violation.is_none(), "seed {seed}");
+    }
+}
+
 #[test]
 fn a_seed_with_jobs_is_replayed_exactly() {
     let (one, two) = (simulate(3, true), simulate(3, true));

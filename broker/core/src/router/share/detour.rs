@@ -25,8 +25,12 @@ pub enum Entry {
     Direct,
     /// The queue has no lanes, as far as this node knows.
     Home,
-    /// They pass the home group until this time.
-    Added { home: GroupId, until_ms: u64 },
+    /// They pass the home group until this time. `version` is that of the route.
+    Added {
+        home: GroupId,
+        until_ms: u64,
+        version: u64,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +52,8 @@ enum Held {
 pub(super) struct Leg {
     /// Set on the way to the home group.
     pub at_home: Option<AtHome>,
+    /// With `at_home`, the version of a route that has added lanes.
+    pub detour_version: u64,
     /// On the way from there to a lane, the generation of that lane.
     pub generation: u64,
 }
@@ -74,14 +80,18 @@ impl Entry {
             Self::Direct
         } else {
             let until_ms = now_ms() + cluster.detour_left_ms(route);
-            Self::Added { home, until_ms }
+            Self::Added {
+                home,
+                until_ms,
+                version: route.version,
+            }
         }
     }
 
     /// The home group, if messages pass it now on the way to their lane.
     pub(in crate::router) fn detour(self) -> Option<GroupId> {
         match self {
-            Self::Added { home, until_ms } if now_ms() < until_ms => Some(home),
+            Self::Added { home, until_ms, .. } if now_ms() < until_ms => Some(home),
             _ => None,
         }
     }
@@ -95,17 +105,11 @@ impl Router {
         group: GroupId,
         entry: Entry,
     ) -> Option<Full> {
-        let send = |to, at_home| {
-            let leg = Leg {
-                at_home,
-                generation: 0,
-            };
-            Some(Full::Group(to, self.enqueue_pick(pick, to, leg)?))
-        };
-        let (home, via_home) = match entry {
-            Entry::Direct => return send(group, None),
-            Entry::Home => (group, true),
-            Entry::Added { home, .. } => (home, entry.detour().is_some()),
+        let send = |to, leg| Some(Full::Group(to, self.enqueue_pick(pick, to, leg)?));
+        let (home, via_home, detour_version) = match entry {
+            Entry::Direct => return send(group, Leg::default()),
+            Entry::Home => (group, true, 0),
+            Entry::Added { home, version, .. } => (home, entry.detour().is_some(), version),
         };
         let held = || Held::Pick(Arc::clone(pick), self.cluster().me());
         if !pick.share.detouring.lock().detour.admit(via_home, held) {
@@ -113,9 +117,14 @@ impl Router {
             return Some(Full::Detour(home));
         }
         if !via_home {
-            return send(group, None);
+            return send(group, Leg::default());
         }
-        let full = send(home, Some(AtHome(Arc::clone(pick))));
+        let leg = Leg {
+            at_home: Some(AtHome(Arc::clone(pick))),
+            detour_version,
+            generation: 0,
+        };
+        let full = send(home, leg);
         if home == group {
             return full;
         }

@@ -243,6 +243,7 @@ impl Router {
             assembled: None,
             owner: None,
             generation: leg.generation,
+            detour_version: leg.detour_version,
         };
         let span = self.tracer.enqueue(&pick.message, group, &mut enqueue);
         let completion = pick.completion.lock().clone();
@@ -255,7 +256,7 @@ impl Router {
                 pick.router.note_detour(&pick.share, group);
                 let leg = Leg {
                     generation: reply.generation,
-                    at_home: None,
+                    ..Leg::default()
                 };
                 pick.router
                     .enqueue_pick(&pick, GroupId(reply.moved_to), leg);

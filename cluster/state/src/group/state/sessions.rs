@@ -101,6 +101,7 @@ impl GroupState {
             share,
             sinks,
             generation,
+            detour_version,
         } = enqueue;
         let Some(mut message) = message else {
             return EnqueueReply::default();
@@ -121,8 +122,11 @@ impl GroupState {
         if origin.is_some_and(is_late) {
             return overtaken();
         }
-        // Its queue has ended. The next one may have taken a repeat in its home group, and a later lane would not know that.
-        if generation > 0 && !self.sessions.shares().has_lane(&share, generation) {
+        if self
+            .sessions
+            .shares()
+            .has_ended_for(&share, generation, detour_version)
+        {
             return EnqueueReply::default();
         }
         if !share.is_empty() {

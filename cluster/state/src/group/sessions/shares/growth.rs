@@ -70,11 +70,17 @@ impl Shares {
             .then_some((group, lane.generation))
     }
 
-    /// Tells whether this group has a lane of this generation.
-    pub fn has_lane(&self, text: &[u8], generation: u64) -> bool {
-        let share = self.all.get(str::from_utf8(text).unwrap_or_default());
-        let lane = share.and_then(|share| share.lane);
-        lane.is_some_and(|lane| lane.generation == generation)
+    /// Tells whether a message on the detour is for a queue that has ended. A later queue must not take it: a repeat may have come
+    /// to another of its groups. Each number is 0 unless the message is on that part of the detour.
+    pub fn has_ended_for(&self, text: &[u8], generation: u64, detour_version: u64) -> bool {
+        let share = || self.all.get(str::from_utf8(text).ok()?);
+        let has_lane = || {
+            share()
+                .and_then(|one| one.lane)
+                .is_some_and(|lane| lane.generation == generation)
+        };
+        generation > 0 && !has_lane()
+            || detour_version > 0 && share().is_some_and(|one| one.version > detour_version)
     }
 
     /// Looks at the old jobs in the home group. Returns `None` unless the share has added lanes, and has had its cut.

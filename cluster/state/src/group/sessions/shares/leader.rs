@@ -56,6 +56,7 @@ impl Shares {
                 owner: None,
                 sinks: None,
                 generation: 0,
+                detour_version: 0,
             };
             Some((key, command))
         })

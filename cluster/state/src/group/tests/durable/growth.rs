@@ -115,19 +115,37 @@ fn the_home_group_sends_other_publishers_on_but_knows_their_earlier_keys() {
 }
 
 #[test]
-fn a_message_that_was_sent_on_ends_with_the_lanes_of_its_queue() {
-    let mut lane = Grown::of(workers(1, ShareStrategy::InTurn, 0)).lane;
+fn a_message_on_the_detour_ends_with_its_queue() {
+    let Grown { mut home, mut lane } = Grown::of(workers(1, ShareStrategy::InTurn, 0));
     let generation = lane.lane.unwrap().generation;
-    for generation in [generation - 1, generation] {
-        let job = Enqueue {
-            share: SHARE.into(),
-            generation,
-            ..numbered(0, 10, None)
-        };
-        assert!(!lane.rig.enqueue(job).0.unmatched);
+    let version = home
+        .rig
+        .state
+        .sessions()
+        .shares()
+        .wanted(SHARE)
+        .unwrap()
+        .version;
+    let job = |generation, detour_version| Enqueue {
+        share: SHARE.into(),
+        publisher: publisher(false).into(),
+        generation,
+        detour_version,
+        ..numbered(0, 10, None)
+    };
+    home.go(0, true);
+    home.come(0);
+    let sent = [
+        (&mut home, job(0, version)),
+        (&mut lane, job(generation - 1, 0)),
+    ];
+    for (team, job) in sent {
+        assert!(!team.rig.enqueue(job).0.unmatched);
+        let queue = team.rig.state.sessions().shares().queues().next().unwrap();
+        assert_eq!(queue.messages, 0);
     }
-    let queue = lane.rig.state.sessions().shares().queues().next().unwrap();
-    assert_eq!(queue.messages, 1);
+    lane.rig.enqueue(job(generation, 0));
+    assert_eq!(lane.rig.state.sessions().counts().queued(), 1);
 }
 
 #[test]

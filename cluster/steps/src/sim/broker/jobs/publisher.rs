@@ -149,7 +149,11 @@ impl Process {
         let job = ctx.oracle.jobs.job(number);
         let former =
             (self.meta()).former_lanes(&subscription(job.filter), &client_id(job.publisher));
+        let asked = self.queue_route(job.filter);
         let route = move |this: &mut Process, ctx: &mut Ctx, reply: AskKeyReply| {
+            if this.queue_route(job.filter) != asked {
+                return this.repeat_job(ctx, (number, key), routed, then);
+            }
             match reply.taken {
                 true => then(this, ctx, ()),
                 false => this.route_job(ctx, number, Some(key), then),
@@ -221,7 +225,10 @@ impl Process {
             return self.enqueue_job(ctx, job);
         }
         let (_, mut enqueue, placing) = job;
-        let command = Command::Enqueue(enqueue.clone());
+        let command = Command::Enqueue(Enqueue {
+            detour_version: if route.added_ms > 0 { route.version } else { 0 },
+            ..enqueue.clone()
+        });
         let answered = move |this: &mut Process, ctx: &mut Ctx, reply: EnqueueReply| {
             ctx.oracle.jobs.counts.detoured += u64::from(reply.moved_to > 0);
             enqueue.generation = reply.generation;
