@@ -76,6 +76,12 @@ impl Cluster {
         (route.added_ms + FENCED_MS).saturating_sub(self.node.meta.time().now_ms())
     }
 
+    /// For how many ms the route has named added lanes, or `None` if it has none.
+    pub fn added_lanes_age_ms(&self, route: QueueRoute) -> Option<u64> {
+        let now_ms = self.node.meta.time().now_ms();
+        (route.added_ms > 0).then(|| now_ms.saturating_sub(route.added_ms))
+    }
+
     /// Asks whether a message has ended with the lane in `group` that took it at `progress`, before any member got it. Answers come in
     /// call order, or never if this incarnation ends first.
     pub fn ask_unassigned(

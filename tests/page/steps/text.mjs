@@ -45,6 +45,17 @@ export const steps = {
         await shows("paused", `"${MARKUP}": "</pre><script>`);
     },
 
+    async "work that does not spread is shown with its command, as text"({ open, nodes: [n1] }) {
+        const [tab, json] = [await open(), await n1.api("status")];
+        json.unspread = [{ what: `the queue ${MARKUP} has no lanes`, command: `flotte ctl shares lanes '${MARKUP}'` }];
+        await tab.page.route("**/api/v1/status", (route) => route.fulfill({ json }));
+        for (const path of ["nodes", ""]) {
+            await tab.go(path);
+            await tab.sees("main", `queue ${MARKUP} has no lanes`, json.unspread[0].command);
+            assert.equal(await tab.page.locator("main :is(img, b)").count(), 0);
+        }
+    },
+
     async "backticks in ids and topics stay text"({ open, nodes }) {
         const [id, topic] = ["tick`a`b", "tick/`x`/y"];
         const client = await connect(nodes[1], id);

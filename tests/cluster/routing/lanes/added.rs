@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotte_tests::cluster::steady;
 use flotte_tests::{
-    Client, Cluster, Launch, Version, admin, block_on, connect, publish, pubrel, until,
+    Client, Cluster, Launch, Version, admin, block_on, connect, publish, pubrel, unsubscribe, until,
 };
 use futures::future::join_all;
 use serde_json::Value;
@@ -125,6 +125,52 @@ fn a_worker_of_two_queues_keeps_its_window_and_the_packet_ids_of_its_open_jobs()
         member.leave().await;
         let mut member = worker(node.mqtt(), "worker", 1_000).await;
         assert_eq!(open_ids(&mut member, jobs.len()).await, jobs);
+    });
+}
+
+#[test]
+fn one_publisher_fills_a_batch_of_large_jobs_through_an_added_lane() {
+    const JOBS: u64 = 100;
+    block_on(async {
+        let node = Launch::new("batch").start();
+        let mut member = worker(node.mqtt(), "worker", 1_000).await;
+        member.subscribe("$share/g/a", 1).await;
+        let added = ctl(node.admin(), &["shares", "lanes", "$share/g/a"]);
+        assert_eq!(added.1, Some(0));
+        let mut device = reconnect(node.mqtt(), Version::V5, connect("device-1")).await;
+        for number in 0..JOBS {
+            let job = publish("a").qos1(1).payload(format!("{number:050000}"));
+            device.publish(job).await;
+        }
+        let jobs = open_jobs(&mut member, JOBS as usize).await;
+        assert!(jobs.iter().map(|(job, ..)| *job).eq(0..JOBS));
+    });
+}
+
+/// The member holds an old job, so its lane stays shut for a second.
+#[test]
+fn a_sole_member_gets_its_own_messages_before_it_unsubscribes_from_a_shut_lane() {
+    const UNSUBACK: u8 = 11;
+    block_on(async {
+        let node = Launch::new("own").start();
+        let mut member = worker(node.mqtt(), "device-1", 100).await;
+        member.subscribe("$share/g/a", 1).await;
+        let mut device = reconnect(node.mqtt(), Version::V5, connect("device-2")).await;
+        device.publish(publish("a").qos1(1).payload("old")).await;
+        member.recv_publish().await;
+        let added = ctl(node.admin(), &["shares", "lanes", "$share/g/a"]);
+        assert_eq!(added.1, Some(0));
+        member.send(publish("a").qos1(1).payload("1")).await;
+        member.send(unsubscribe(2).from("$share/g/a")).await;
+        let mut jobs = Vec::new();
+        loop {
+            match member.next().await {
+                job if job.is_publish() => jobs.push(job),
+                answer if answer.kind() == UNSUBACK => break,
+                _ => {}
+            }
+        }
+        assert_eq!(numbers(&jobs), [1]);
     });
 }
 

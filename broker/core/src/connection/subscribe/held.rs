@@ -17,6 +17,8 @@ pub(in crate::connection) enum Held {
     Subscribe(Subscribe),
     /// The earlier publishes are committed.
     Unsubscribe(Unsubscribe),
+    /// The shared queues have assigned those messages, if they can.
+    JobsAssigned(Unsubscribe),
     /// The client has the jobs that it has taken from these shared subscriptions.
     JobsSent(Unsubscribe),
     /// The SUBSCRIBE has its turn.
@@ -64,17 +66,28 @@ impl Connection {
         match held {
             Held::Subscribe(subscribe) => self.handle_subscribe(subscribe),
             Held::Unsubscribe(unsubscribe) => {
+                let router = &self.worker.shared.router;
+                let filters = unsubscribe.filters.iter();
+                let waits =
+                    filters.filter_map(|text| router.lanes_open_in(&self.parse(text).ok()?));
+                let (wait, request) = (waits.max(), Held::JobsAssigned(unsubscribe));
+                let Some(wait) = wait.filter(|_| !self.is_ending()) else {
+                    return self.handle_held(request);
+                };
+                let open = tokio::time::sleep(wait).map(|()| Held::Flushed);
+                self.requests
+                    .get_or_insert_default()
+                    .hold_behind(open, request);
+                Ok(())
+            }
+            Held::JobsAssigned(unsubscribe) => {
                 // A shared queue may have assigned the earlier messages to this member, and it ends with its last member.
                 let mut jobs = Vec::new();
                 for text in &unsubscribe.filters {
                     let router = &self.worker.shared.router;
                     jobs.extend(router.take_last_jobs(&self.session, &self.parse(text)?));
                 }
-                let is_ending = self
-                    .requests
-                    .as_ref()
-                    .is_some_and(|all| all.deferred.is_ending);
-                if jobs.is_empty() || is_ending {
+                if jobs.is_empty() || self.is_ending() {
                     return self.unsubscribe(&unsubscribe);
                 }
                 let sent = futures::future::join_all(jobs).map(|_| Held::Flushed);
@@ -99,9 +112,7 @@ impl Connection {
     /// Takes the unflushed groups that store a change of these filters: the group of a durable session, and those of shared queues.
     fn take_unflushed<'a>(&mut self, filters: impl Iterator<Item = &'a ByteStr>) -> Unflushed {
         let mut all = self.unflushed();
-        // The last packets of a client that is gone cannot wait.
-        let requests = self.requests.as_ref();
-        if all.is_empty() || requests.is_some_and(|requests| requests.deferred.is_ending) {
+        if all.is_empty() || self.is_ending() {
             return Unflushed::default();
         }
         let cluster = self.worker.shared.cluster();
@@ -119,6 +130,12 @@ impl Connection {
         let taken = all.take(shared.chain(own));
         self.rare.get_or_insert_default().unflushed = all;
         taken
+    }
+
+    /// The last packets of a client that is gone cannot wait.
+    fn is_ending(&self) -> bool {
+        let requests = self.requests.as_ref();
+        requests.is_some_and(|requests| requests.deferred.is_ending)
     }
 
     fn hold_behind(&mut self, groups: Unflushed, request: Held) {

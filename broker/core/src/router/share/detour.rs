@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotte_cluster::fences::FENCED_MS;
 use flotte_cluster::handle::{Cluster, Detour, Refused};
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::meta::QueueRoute;
 use flotte_mqtt::ClientId;
+use flotte_mqtt::topic::SubscriptionFilter;
 use futures::future::{join_all, try_join_all};
 use tokio::sync::oneshot;
 
@@ -16,6 +18,9 @@ use super::pick::Pick;
 use crate::router::matched::Share;
 use crate::router::{Full, Router};
 use crate::session::{flush_dirty, now_ms};
+
+/// Added lanes serve a member this long after their route at the latest, unless old jobs wait for it.
+const OPEN_WITHIN_MS: u64 = 2_000;
 
 /// How the messages of one publisher get into a shared queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -176,6 +181,22 @@ impl Router {
         join_all(released).await;
         // An added lane is in the session group of its publishers.
         flush(cluster.group_of(publisher).ok_or(Refused::NotServing)?).await
+    }
+
+    /// For how long the lanes that a queue has just got may still hold back jobs that it would have assigned at once.
+    pub(crate) fn lanes_open_in(&self, filter: &SubscriptionFilter) -> Option<Duration> {
+        let route = self.cluster().queue_route(filter)?;
+        // The home group may send messages on before this node has the new route.
+        let is_moved = || {
+            self.recent_detours()
+                .iter()
+                .any(|(one, _)| one.filter == *filter)
+        };
+        let age_ms =
+            (self.cluster().added_lanes_age_ms(route)).or_else(|| is_moved().then_some(0))?;
+        OPEN_WITHIN_MS
+            .checked_sub(age_ms)
+            .map(Duration::from_millis)
     }
 
     fn release(self: &Arc<Self>, held: Held) {

@@ -14,10 +14,8 @@ use super::affinity::score;
 use super::credit::Credit;
 use super::legacy;
 
-/// A member with this many unsettled bytes gets no further message. Its node holds them in memory.
+/// A member with this many unsettled bytes gets no further message from a lane. Its node bounds the sum of all lanes.
 const BYTES_MAX: u64 = 32 << 20;
-/// The same for each lane of a queue with lanes.
-const LANE_BYTES_MAX: u64 = 4 << 20;
 /// A member with a smaller window wants few jobs at a time.
 pub const WIDE_WINDOW_MIN: u32 = 16;
 
@@ -204,10 +202,7 @@ impl Member {
 
     /// Tells whether the member can take a message.
     pub fn has_capacity(&self) -> bool {
-        let has_space = match self.terms.lane_ids {
-            0 => self.bytes < BYTES_MAX,
-            _ => self.bytes < LANE_BYTES_MAX,
-        };
+        let has_space = self.bytes < legacy::bytes_max(&self.terms).unwrap_or(BYTES_MAX);
         let is_ready = self.node.is_some() && self.stray_moves.is_empty() && !self.is_shut;
         let has_credit = self.credit.is_none_or(|credit| credit.left > 0);
         is_ready && has_credit && self.load() < self.terms.window.into() && has_space
