@@ -525,7 +525,7 @@ impl Session {
             name: &self.client,
             lane_of: lane_of.flatten(),
             queue: &self.queue,
-            is_evictable: evicts,
+            is_evictable: evicts && !LaneId::is_dead(&self.client),
             yields: drops_old && self.queue.can_drop_from(self.protected_end()),
             is_connected: self.has_reader(),
         }

@@ -83,9 +83,12 @@ impl Sessions {
             let Some(session) = self.get(*number) else {
                 continue;
             };
-            let ceiling = ceiling.for_lane(&session.client, &self.stops, now_ms);
-            // A dead letter without room stays in its first lane. So it must not count as dropped.
+            let mut ceiling = ceiling.for_lane(&session.client, &self.stops, now_ms);
             let is_dead = LaneId::is_dead(&session.client);
+            if is_dead {
+                ceiling = ceiling.without_evictions();
+            }
+            // A dead letter without room stays in its first lane. So it must not count as dropped.
             let is_full = || {
                 let (queue, bytes) = (&session.queue, stored.held_bytes());
                 queue.is_full_for(

@@ -1,8 +1,9 @@
 //! The lanes of sinks, under pumps that race each other.
 
-use flotte_proto::{AdvanceLane, GiveWay, OutboxKey, SinkCopies};
+use flotte_proto::{AdvanceLane, GiveWay, Measure, OutboxKey, SinkCopies};
 use proptest::prelude::*;
 
+use super::packs::{PACKS, short_of_memory};
 use super::*;
 use crate::group::PageSize;
 
@@ -77,6 +78,35 @@ fn a_shortage_spares_a_lane_like_a_connected_client() {
         rig.enqueue(for_lane(1));
         assert_eq!(rig.depth(LANE), Some(kept));
     }
+}
+
+#[test]
+fn dead_letters_count_as_memory_that_no_eviction_frees() {
+    const DEAD: &str = "$sink/s/0000000000000001/dead";
+    let mut rig = short_of_memory(PACKS);
+    let create = AdvanceLane {
+        lane: DEAD.into(),
+        limits: Some(LIMITS),
+        ..AdvanceLane::default()
+    };
+    rig.run(A, Command::AdvanceLane(create));
+    let is_refused = |rig: &mut Rig| {
+        let mut letter = for_lane(0);
+        letter.sinks.as_mut().unwrap().lanes = vec![DEAD.into()];
+        rig.enqueue(letter).0.refused
+    };
+    assert!(!is_refused(&mut rig) && !is_refused(&mut rig));
+    let largest = rig.state.sessions().sizes(Measure::Resident).largest(0);
+    let bytes = largest.keeping.max(largest.yielding);
+    assert!(bytes > 0);
+    let stop = GiveWay {
+        stop_bytes: Some(bytes),
+        measure: Measure::Resident.into(),
+        ..GiveWay::default()
+    };
+    rig.run(A, Command::GiveWay(stop));
+    assert!(is_refused(&mut rig));
+    assert_eq!(rig.depth(DEAD), Some(2));
 }
 
 proptest! {
