@@ -96,6 +96,52 @@ def test_a_procedure_that_commits_and_a_locked_row_make_no_dead_letter(nodes, da
     equal(database.sql("SELECT count(*) FROM latest WHERE value = '1'"), str(len(DEVICES)))
 
 
+def test_a_procedure_may_end_with_a_commit(nodes, database):
+    database.sql("CREATE TABLE whole (one jsonb); CREATE PROCEDURE keep_whole(records jsonb) LANGUAGE plpgsql AS "
+                 "$$ BEGIN INSERT INTO whole SELECT jsonb_array_elements(records); COMMIT; END $$")
+    with nodes.sink("whole", postgres=target(database, statement="CALL keep_whole($1)")) as sink:
+        sink.ctl("test")
+        sink.publish([1], DEVICES)
+        sink.drains(delivered=len(DEVICES))
+    equal(database.sql("SELECT count(*) FROM whole"), str(len(DEVICES)))
+
+
+def test_the_commit_of_the_rows_itself_waits_for_the_disk(nodes, _):
+    """A pooler hides a crash between two transactions, and keeps no setting of a session."""
+    statement = "INSERT INTO synced (id) SELECT one ->> 'id' FROM jsonb_array_elements($1) one"
+    with far_ends.postgres() as database, far_ends.pgbouncer(database) as pool:
+        database.as_admin("ALTER SYSTEM SET synchronous_commit = off", "SELECT pg_reload_conf()")
+        # The trigger also takes back what a sink has set for its session.
+        database.sql("CREATE TABLE synced (id text PRIMARY KEY, topic text, clientid text, username text, qos smallint, retain boolean, "
+                     "timestamp timestamptz, payload text, payload_base64 text, properties jsonb); CREATE TABLE commits (setting text);"
+                     "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "
+                     "INSERT INTO commits VALUES (current_setting('synchronous_commit')); RESET synchronous_commit; RETURN NULL; END $$;"
+                     "CREATE CONSTRAINT TRIGGER note AFTER INSERT ON synced INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()")
+        until(lambda: pool.sql("SHOW synchronous_commit"), "off")
+        for right in ("GRANT ALL ON FUNCTION {} TO PUBLIC", "REVOKE ALL ON FUNCTION {} FROM PUBLIC"):
+            database.as_admin("\\c fleet", right.format("pg_logical_emit_message(boolean, text, text)"))
+            for how in ({"statement": statement}, {"table": "synced"}):
+                with nodes.sink("synced", postgres=target(pool, **how), batch_max_messages=1) as sink:
+                    sink.publish(range(5), DEVICES)
+                    sink.drains()
+        equal(database.sql("SELECT setting, count(*) FROM commits GROUP BY 1"), f"on|{4 * 5 * len(DEVICES)}")
+
+
+def test_a_read_only_host_is_left_when_a_function_first_writes(nodes, database):
+    schema = ("CREATE TABLE looped (one jsonb); CREATE FUNCTION keep_each(records jsonb) RETURNS void LANGUAGE plpgsql AS "
+              "$$ DECLARE one jsonb; BEGIN FOR one IN SELECT jsonb_array_elements(records) LOOP "
+              "INSERT INTO looped VALUES (one); END LOOP; END $$")
+    with far_ends.postgres() as reader:
+        reader.sql(schema)
+        database.sql(schema)
+        reader.as_admin("ALTER DATABASE fleet SET default_transaction_read_only = on")
+        url = f"postgresql://flotte@127.0.0.1:{reader.port},127.0.0.1:{database.port}/fleet"
+        with nodes.sink("looped", postgres=target(database, statement="SELECT keep_each($1)", url=url)) as sink:
+            sink.publish([1], DEVICES)
+            sink.drains(delivered=len(DEVICES))
+    equal(database.sql("SELECT count(*) FROM looped"), str(len(DEVICES)))
+
+
 def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):
     fail_over(nodes, table="kept")
     fail_over(nodes, statement="INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements($1) one ON CONFLICT DO NOTHING")

@@ -45,6 +45,8 @@ pub(crate) struct Template {
     setting: &'static str,
     escape: Escape,
     reads_json: bool,
+    /// It writes InfluxDB's line protocol, and no comment of its own.
+    writes_points: bool,
     /// A node of 0.5.0 cannot render it.
     pub is_new: bool,
 }
@@ -127,12 +129,13 @@ impl Template {
                 .iter()
                 .any(|end| before.ends_with(end))
         };
-        let is_new =
-            used.contains("timestamp_us") || text.match_indices("number").any(names_filter);
+        let has_filter = |name| text.match_indices(name).any(names_filter);
+        let is_new = used.contains("timestamp_us") || has_filter("number");
         Ok(Self {
             environment,
             setting,
             escape,
+            writes_points: escape == Escape::Line && has_filter("tag") && !text.contains('#'),
             reads_json: used.contains("json"),
             is_new,
         })
@@ -166,6 +169,12 @@ impl Template {
         if self.escape == Escape::Json && !text.is_empty() {
             serde_json::from_slice::<serde_json::Value>(text)
                 .map_err(|error| format!("the template does not write JSON: {error}"))?;
+        }
+        let is_comment = |line: &[u8]| line.trim_ascii_start().starts_with(b"#");
+        if self.writes_points && text.split(|byte| *byte == b'\n').any(is_comment) {
+            return Err(
+                "a measurement begins with `#`, so InfluxDB would take it for a comment".into(),
+            );
         }
         Ok(String::from_utf8_lossy(text).into())
     }
@@ -369,6 +378,7 @@ mod tests {
             ("{{ json | number }}", r#""NaN""#, "no number"),
             ("{{ json | number }}", "null", "no number"),
             ("{{ payload | tag }}", "a\\", "backslash"),
+            ("{{ payload | tag }} t=1", "#a", "comment"),
             (
                 "{% for _ in range(json) %}{% for _ in range(json) %}{% endfor %}{% endfor %}",
                 "9999",

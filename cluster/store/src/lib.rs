@@ -411,14 +411,16 @@ fn free_capacity(dir: &Path) -> io::Result<()> {
     }
     if reserve::spend(dir)? {
         tracing::warn!(dir = %dir.display(), "the disk is full: releasing the reserved space");
+        // Btrfs frees the blocks only with its next commit.
+        let _ = std::fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
     }
-    match space(dir)?.0 < WRITE_BYTES {
-        true => Err(io::Error::new(
-            io::ErrorKind::StorageFull,
-            "its volume is full: 2 MiB have to be free",
-        )),
-        false => Ok(()),
-    }
+    let (free, _) = space(dir)?;
+    let why = match free {
+        WRITE_BYTES.. => return Ok(()),
+        _ if lacks_inodes(dir) => "its volume has no free inodes",
+        _ => "its volume is full: 2 MiB have to be free",
+    };
+    Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
 /// Whether the directory has a journal. If so, it must have a node id, because the id is written first.

@@ -36,6 +36,11 @@ impl Rotation {
             is_last: step + 1 == count,
         })
     }
+
+    /// The host at this place has turned out to be of no use.
+    pub fn pass(&self, at: usize, count: usize) {
+        self.0.store((at + 1) % count, Ordering::Relaxed);
+    }
 }
 
 impl Trial<'_> {

@@ -2,17 +2,30 @@
 //!
 //! A commit waits for those only with the right settings, and only if it has written to the log. A repeat may write nothing, although
 //! its first attempt has reached no standby. So each batch has a *fence*. Its commit waits for all that the log holds before it.
-//! After a user's statement it is one of its own, because PgBouncer's statement mode and a procedure that commits allow no transaction
-//! around both.
+//! The fence belongs to the transaction of its batch. A later one might run after a crash, which a pooler hides.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio_postgres::error::DbError;
+use futures::future::{join, join3};
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::{Client, Error};
 
 const FENCE: &str = "SELECT set_config('client_min_messages', 'warning', true), pg_logical_emit_message(true, 'flotte', ''),
     CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
-const WITHOUT_FENCE: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
+/// The part that needs no right.
+const SYNC: &str = "SELECT CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
+/// A pooler does not keep this setting.
+const SYNC_OF_SESSION: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
+
+/// The query that makes the commit of a batch wait.
+#[derive(Clone, Copy)]
+pub(super) struct Fence(&'static str);
+
+/// What has failed. Only an error of the statement may be due to its records.
+pub(super) enum Failed {
+    Statement(Error),
+    Fence(Error),
+}
 
 /// Whether a commit has stopped waiting for a standby. The server then sends only a warning, and reports a success.
 #[derive(Default)]
@@ -30,28 +43,55 @@ impl Unreplicated {
     }
 }
 
-/// Returns the error for which a connection cannot [`run`] the fence: its user lacks a right, or another database speaks this protocol.
-/// Its ordinary commits then wait as far as they can.
-pub(super) async fn obstacle(client: &Client) -> Result<Option<Error>, Error> {
-    // The server checks the functions, but calls none.
-    match client
-        .batch_execute(&format!("{FENCE} WHERE random() < 0"))
-        .await
-    {
-        Ok(()) => Ok(None),
-        Err(error) if error.code().is_none() || super::is_of_server(&error) => Err(error),
-        Err(error) => {
-            let _ = client.batch_execute(WITHOUT_FENCE).await;
-            Ok(Some(error))
+impl Fence {
+    /// Finds out what a connection can run. The error says why that is not the whole fence: its user lacks a right, or another
+    /// database speaks this protocol. Its commits then wait as far as they can.
+    pub async fn choose(client: &Client) -> Result<(Option<Self>, Option<Error>), Error> {
+        // The server checks the functions, but calls none.
+        let check = format!("{FENCE} WHERE random() < 0");
+        match client.batch_execute(&check).await {
+            Ok(()) => Ok((Some(Self(FENCE)), None)),
+            Err(error) if error.code().is_none() || super::is_of_server(&error) => Err(error),
+            Err(error) => {
+                let _ = client.batch_execute(SYNC_OF_SESSION).await;
+                let lacks_right = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+                Ok((lacks_right.then_some(Self(SYNC)), Some(error)))
+            }
         }
     }
-}
 
-/// Adds the fence to `INSERT ... SELECT`, which saves a commit.
-pub(super) fn within(insert: &str) -> String {
-    format!("WITH fence AS ({FENCE}) {insert} WHERE EXISTS (SELECT FROM fence)")
-}
+    /// Adds the fence to `INSERT ... SELECT`.
+    pub fn within(self, insert: &str) -> String {
+        format!(
+            "WITH fence AS ({}) {insert} WHERE EXISTS (SELECT FROM fence)",
+            self.0
+        )
+    }
 
-pub(super) async fn run(client: &Client) -> Result<(), Error> {
-    client.batch_execute(FENCE).await
+    /// Runs a user's statement and the fence in one transaction, and in one round trip.
+    pub async fn around(
+        self,
+        client: &Client,
+        statement: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Failed> {
+        let (begin, commit) = (
+            client.batch_execute("BEGIN"),
+            client.batch_execute("COMMIT"),
+        );
+        let (begun, fenced, committed) = join3(begin, self.after(client, statement), commit).await;
+        begun.map_err(Failed::Fence)?;
+        fenced?;
+        committed.map_err(Failed::Statement)
+    }
+
+    /// For a procedure that commits by itself. Both go out together, so PgBouncer runs them on one connection.
+    pub async fn after(
+        self,
+        client: &Client,
+        statement: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Failed> {
+        let (stored, fenced) = join(statement, client.batch_execute(self.0)).await;
+        stored.map_err(Failed::Statement)?;
+        fenced.map_err(Failed::Fence)
+    }
 }

@@ -8,11 +8,12 @@ mod url;
 use std::error::Error;
 use std::future::poll_fn;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use fence::Unreplicated;
+use fence::{Failed, Fence, Unreplicated};
 use flotte_api::sinks::PostgresTarget;
 use flotte_http::root_cause;
 use flotte_transport::ClientTls;
@@ -53,18 +54,22 @@ pub(super) struct Database {
     rotation: Rotation,
     /// Quoted.
     table: Option<String>,
+    /// The statement is a procedure that has tried to commit.
+    commits_itself: AtomicBool,
     warned: Once,
 }
 
 struct Session {
     database: Arc<Database>,
     client: Client,
-    server: Server,
+    /// The place of its server in the URL.
+    server_at: usize,
     tls: MakeRustlsConnect,
     /// Reads and writes the socket.
     task: Option<AbortOnDropHandle<()>>,
     statement: String,
-    /// See [`fence::obstacle`].
+    fence: Option<Fence>,
+    /// Why that is not the whole fence.
     without_fence: Option<String>,
     unreplicated: Arc<Unreplicated>,
     /// A statement has no answer yet.
@@ -95,6 +100,7 @@ impl Database {
             url,
             rotation: Rotation::default(),
             table,
+            commits_itself: AtomicBool::new(false),
             warned: Once::new(),
         })
     }
@@ -112,7 +118,7 @@ impl Database {
                 (config.get_connect_timeout().copied()).or((!is_last).then_some(HOST_WITHIN));
             let session = async {
                 let opened =
-                    limited(limit, Session::open(&self, server, &config, tls.clone())).await;
+                    limited(limit, Session::open(&self, trial.at, &config, tls.clone())).await;
                 let mut session = opened.map_err(|error| error.to_string())?;
                 let prepared = session.prepare().await;
                 session.is_busy = false;
@@ -125,6 +131,9 @@ impl Database {
                 }
                 Err(why) if why.contains("UnknownIssuer") => {
                     errors.push(format!("{server}: {why}: name the server's CA in `tls.ca`"));
+                }
+                Err(why) if why.contains("Version1") || why.contains("UnsupportedCertVersion") => {
+                    errors.push(format!("{server}: {why}: the server needs a certificate of X.509 version 3, with a subjectAltName"));
                 }
                 Err(why) => errors.push(format!("{server}: {why}")),
             }
@@ -161,10 +170,11 @@ impl Target for Database {
 impl Session {
     async fn open(
         database: &Arc<Database>,
-        server: &Server,
+        server_at: usize,
         config: &Config,
         mut tls: MakeRustlsConnect,
     ) -> io::Result<Self> {
+        let server = &database.url.servers[server_at];
         let connector = MakeTlsConnect::<Stream>::make_tls_connect(&mut tls, server.name())
             .map_err(io::Error::other)?;
         let connected = config.connect_raw(server.dial().await?, connector).await;
@@ -183,14 +193,19 @@ impl Session {
             statement: database.settings.statement.clone().unwrap_or_default(),
             database: Arc::clone(database),
             client,
-            server: server.clone(),
+            server_at,
             tls,
             task: Some(AbortOnDropHandle::new(task)),
+            fence: None,
             without_fence: None,
             unreplicated,
             is_busy: true,
             has_failed: false,
         })
+    }
+
+    fn server(&self) -> &Server {
+        &self.database.url.servers[self.server_at]
     }
 
     async fn prepare(&mut self) -> Result<(), String> {
@@ -205,16 +220,14 @@ impl Session {
             None => self.check_statement().await.map(|()| None),
         }
         .map_err(explain)?;
-        self.without_fence = fence::obstacle(&self.client)
-            .await
-            .map_err(explain)?
-            .map(explain);
-        if let (Some(table), Some(key), None) = (&self.database.table, key, &self.without_fence) {
-            self.statement = ignoring_repeats(&fence::within(&insert_into(table)), key);
+        let (fence, obstacle) = Fence::choose(&self.client).await.map_err(explain)?;
+        (self.fence, self.without_fence) = (fence, obstacle.map(explain));
+        if let (Some(table), Some(key), Some(fence)) = (&self.database.table, key, fence) {
+            self.statement = ignoring_repeats(&fence.within(&insert_into(table)), key);
         }
         if let Some(why) = &self.without_fence {
             self.database.warned.call_once(|| {
-                warn!(server = %self.server, why, "a sink cannot call `pg_logical_emit_message`, so a failover of its database may lose a repeated batch");
+                warn!(server = %self.server(), why, "a sink cannot call `pg_logical_emit_message`, so a failover of its database may lose a repeated batch");
             });
         }
         Ok(())
@@ -235,7 +248,7 @@ impl Session {
         let tried = self.execute(b"[]").await;
         self.client.batch_execute("ROLLBACK").await?;
         match tried {
-            Err(error) if is_refusal(&error) => Ok(()),
+            Err(error) if is_refusal(&error) || has_tried_to_commit(&error) => Ok(()),
             tried => tried,
         }
     }
@@ -265,19 +278,42 @@ impl Session {
         Failure::if_larger(items, BATCH_BYTES_MAX)?;
         set_progress(items, Progress::Sent);
         self.is_busy = true;
-        let mut result = (self.execute(&array_of(items.iter())).await)
-            .map_err(|error| Failure::new(answer_of(&error), explained(&error)));
-        if result.is_ok() && self.without_fence.is_none() && self.database.table.is_none() {
-            result =
-                (fence::run(&self.client).await).map_err(|error| Failure::away(explained(&error)));
-        }
+        let result = self.execute_fenced(&array_of(items.iter())).await;
         self.is_busy = false;
         if self.unreplicated.has_happened() {
             return Err(Failure::away(
                 "the server has stopped waiting for its synchronous standby",
             ));
         }
-        result.map(|()| set_progress(items, Progress::Stored))
+        match result {
+            Ok(()) => set_progress(items, Progress::Stored),
+            Err(Failed::Fence(error)) => return Err(Failure::away(explained(&error))),
+            Err(Failed::Statement(error)) => {
+                // A function may write only for records, so a standby has passed the check.
+                if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
+                    let Database { rotation, url, .. } = &*self.database;
+                    rotation.pass(self.server_at, url.servers.len());
+                }
+                return Err(Failure::new(answer_of(&error), explained(&error)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn execute_fenced(&self, records: &[u8]) -> Result<(), Failed> {
+        let Some(fence) = self.fence.filter(|_| self.database.table.is_none()) else {
+            return self.execute(records).await.map_err(Failed::Statement);
+        };
+        let commits_itself = &self.database.commits_itself;
+        if !commits_itself.load(Ordering::Relaxed) {
+            match fence.around(&self.client, self.execute(records)).await {
+                Err(Failed::Statement(error)) if has_tried_to_commit(&error) => {
+                    commits_itself.store(true, Ordering::Relaxed);
+                }
+                result => return result,
+            }
+        }
+        fence.after(&self.client, self.execute(records)).await
     }
 
     async fn execute(&self, records: &[u8]) -> Result<(), tokio_postgres::Error> {
@@ -323,7 +359,7 @@ impl Drop for Session {
         let cancel = (self.is_busy).then(|| {
             cancel::cancel(
                 self.client.cancel_token(),
-                self.server.clone(),
+                self.server().clone(),
                 self.tls.clone(),
             )
         });
@@ -368,6 +404,11 @@ fn ignoring_repeats(insert: &str, key: &str) -> String {
 /// Tells whether the class of an error points at the records: an upsert that meets a row twice, bad data, a constraint, or a limit.
 fn is_refusal(error: &tokio_postgres::Error) -> bool {
     matches!(class_of(error), Some("21" | "22" | "23" | "54"))
+}
+
+/// Tells whether a procedure has failed because it was called within a transaction.
+fn has_tried_to_commit(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::INVALID_TRANSACTION_TERMINATION)
 }
 
 /// Tells whether an error is about the state of the server: its connections, its role, conflicts, resources, locks or its disk.
