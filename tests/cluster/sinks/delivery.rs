@@ -14,8 +14,8 @@ use flotte_tests::{Broker, Client, Launch, admin, block_on, props, publish, will
 use serde_json::{Value, json};
 
 use super::{Hook, column, sinks};
-use crate::backup::guest;
-use crate::common::{ctl, durable, publish_numbers, take};
+use crate::backup::{come_back, guest, leave_session};
+use crate::common::{ctl, durable, numbers, publish_numbers, take};
 
 #[test]
 fn each_kind_of_message_gives_one_record_beside_a_subscriber() {
@@ -203,6 +203,37 @@ fn a_lane_waits_while_the_dead_letters_are_full() {
     hook.change(&node, json!({ "queue_max_bytes": 100_000 }));
     let done = hook.wait(&node, "/queue/messages", 0);
     assert_eq!([&done["dead"], &done["queue"]["overflowed"]], [10, 0]);
+}
+
+#[test]
+fn a_sink_that_looks_for_a_witness_loses_before_a_smaller_queue() {
+    let launch = Launch::new("one").env("FLOTTE_SESSION__BACKLOG_DISK", "8 MiB");
+    let node = launch.start();
+    let hook = Hook::add(&node, json!({ "lanes": 1, "paused": true }));
+    hook.answer(|_| 500);
+    block_on(async {
+        leave_session(&node, "backend", "b", 1).await;
+        let mut device = guest(&node).await;
+        let mut send = async |topic: &str, count: u64| {
+            for number in 0..count {
+                let message = publish(topic).payload(format!("{number:050000}"));
+                device.publish(message.qos1(1)).await;
+            }
+        };
+        send(&hook.topic("a"), 140).await;
+        sinks(&node, &["resume", &hook.name]);
+        hook.names(&node, "failed alone");
+        let seen = hook.service.requests().len();
+        until_blocking(START_LIMIT, "a further attempt", || {
+            (hook.service.requests().len() > seen).then_some(())
+        });
+        send("b", 70).await;
+        until_blocking(START_LIMIT, "the sink is cut", || {
+            (hook.get(&node, "")["queue"]["overflowed"] != 0).then_some(())
+        });
+        let got = take(&mut come_back(&node, "backend").await, 70).await;
+        assert_eq!(numbers(&got), Vec::from_iter(0..70));
+    });
 }
 
 #[test]

@@ -10,6 +10,8 @@ pub(super) struct Head {
     pub number: u64,
     pub pauses: u32,
     pub is_target_alive: bool,
+    /// What a throttle that counts as an error has asked for. It holds unless the target takes other batches.
+    pub asked_pause: Duration,
     /// The size of the smallest batch that has failed, and the answer to the latest.
     pub failure: Option<(usize, Answer)>,
     /// When the first one ended.

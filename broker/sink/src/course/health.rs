@@ -36,6 +36,8 @@ pub(crate) struct Health {
     pub(super) misjudged_at: Option<Instant>,
     /// When an unexplained failure has last made a dead letter.
     pub(super) buried_at: Option<Instant>,
+    /// The same for a throttle.
+    pub(super) singled_out_at: Option<Instant>,
 }
 
 impl Health {
@@ -65,7 +67,7 @@ impl Health {
         self.taken_at.is_some_and(|at| time.contains(&at))
     }
 
-    pub(super) fn failing(&self) -> u32 {
+    pub(crate) fn failing(&self) -> u32 {
         self.failing
     }
 

@@ -6,9 +6,11 @@
 //! 2. That message becomes a dead letter if the target then takes another one, and it still fails.
 //! 3. That *evidence* may come from any lane of the node. If none has it, the lane sends a later message ahead, as a *witness*.
 //! 4. A target that also fails for good batches gets more patience, measured by how long those have waited.
+//! 5. A service may ask for a pause because of one message or device. If that lasts, it counts as any other error.
 //!
 //! So a target that refuses everything makes no dead letters, and one bad message does not block its lane.
 
+mod bad_runs;
 mod head;
 mod health;
 mod pace;
@@ -22,6 +24,7 @@ use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use bad_runs::BadRuns;
 use head::Head;
 pub(crate) use health::Health;
 use health::{Success, is_recent};
@@ -44,12 +47,19 @@ const OUTAGE_COUNTS: Duration = Duration::from_secs(1);
 /// part of the time since the first message failed, and this much more if they begin at once. Lanes that fail together share both.
 const PASSING_PART: u32 = 100;
 const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
+/// After a run of bad messages, they may also take this many times as long as its requests would.
+const KNOWN_RUN_TIMES: u32 = 3;
+/// If the target refuses the content of only one publisher for this long, its witnesses may take any time.
+const REFUSED_RUN_LIKELY_AFTER: Duration = Duration::from_secs(10);
 /// But a target may take long to fail. So the first such witness goes at the latest this many pauses after its rule allows it.
 const PASSING_AFTER: u32 = 4;
 /// While other publishers fail too, the target is the likely cause. So no such witness goes for this long, except after a refusal.
 const OUTAGE_LIKELY_FOR: Duration = Duration::from_secs(60);
 /// A witness is taken just before the next attempt, so it is evidence for this many failures, however long they take.
 const WITNESS_COVERS: u32 = rules::DOUBTED_STRIKES;
+
+/// A throttle may be due to a message once it has lasted this long.
+const THROTTLE_DOUBTED_AFTER: Duration = Duration::from_secs(600);
 
 /// The end of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,8 +112,11 @@ pub(crate) enum Next {
 pub(crate) struct Course {
     pace: Pace,
     rest: Rest,
+    bad_runs: BadRuns,
     /// The lane of dead letters needs no evidence, because a letter that fails only goes to its end.
     holds_dead_letters: bool,
+    /// The target may throttle single messages. A database or Kafka does so only for a state of its own, which ends.
+    may_single_out: bool,
     head: Head,
     /// The latest success that counts for this lane.
     success: Option<Success>,
@@ -128,7 +141,9 @@ impl Course {
         Self {
             pace: Pace::new(size_max, timeout),
             rest: Rest::default(),
+            bad_runs: BadRuns::default(),
             holds_dead_letters: false,
+            may_single_out: false,
             head: Head::default(),
             success: None,
             flaked_at: None,
@@ -142,6 +157,13 @@ impl Course {
     pub fn for_dead_letters(self) -> Self {
         Self {
             holds_dead_letters: true,
+            ..self
+        }
+    }
+
+    pub fn for_service(self) -> Self {
+        Self {
+            may_single_out: true,
             ..self
         }
     }
@@ -193,6 +215,34 @@ impl Course {
             self.failed_witnesses = self.failed_witnesses.split_off(&number);
         }
         self.head.is_target_alive = health.is_alive(attempt.ended);
+        match attempt.answer {
+            Answer::Throttled(asked) if self.doubts_throttle(health, attempt.ended) => {
+                self.head.asked_pause = asked;
+                let failed = Attempt {
+                    answer: Answer::Failed,
+                    ..attempt.clone()
+                };
+                let next = self.handle_answer(&failed, health);
+                if next == Next::Bury {
+                    health.singled_out_at = Some(attempt.ended);
+                }
+                next
+            }
+            _ => {
+                self.head.asked_pause = Duration::ZERO;
+                self.handle_answer(attempt, health)
+            }
+        }
+    }
+
+    fn doubts_throttle(&self, health: &Health, now: Instant) -> bool {
+        let has_lasted = |since: Instant| now - since >= THROTTLE_DOUBTED_AFTER;
+        self.may_single_out
+            && (self.head.failing_since.is_some_and(has_lasted)
+                || is_recent(health.singled_out_at, now))
+    }
+
+    fn handle_answer(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
         match (self.witness.take(), attempt.answer) {
             (Some(passes), _) => self.handle_witness(passes, attempt, health),
             (_, Answer::Taken | Answer::Empty) => self.handle_taken(attempt, health),
@@ -249,6 +299,7 @@ impl Course {
     pub fn handle_buried(&mut self) {
         self.head = Head::default();
         self.pace.handle_buried();
+        self.bad_runs.handle_buried();
     }
 
     /// The same, if its place was the cause. The next batch is whole, so that messages for other places pass.
@@ -267,7 +318,11 @@ impl Course {
         };
         let pause = max.min(PAUSE_MIN * (1 << head.pauses.min(10)));
         head.pauses = head.pauses.saturating_add(1);
-        pause
+        if head.is_target_alive {
+            pause
+        } else {
+            pause.max(head.asked_pause)
+        }
     }
 
     fn handle_taken(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
@@ -285,6 +340,7 @@ impl Course {
             (_, Some((_, answer))) => self.note_flake(&head, answer, attempt, health),
         }
         self.pace.handle_taken(attempt.count, attempt.took());
+        self.bad_runs.handle_taken(attempt.ended);
         Next::Batch
     }
 
@@ -399,17 +455,20 @@ impl Course {
             return Next::Batch;
         }
         (head.witnesses, head.has_passed, head.took) = (rule.witnesses, false, attempt.took());
-        let (part, lanes) = (
-            (attempt.ended - since) / PASSING_PART,
-            health.failing().clamp(1, 8),
-        );
+        let lanes = health.failing().clamp(1, 8);
+        let known_run = head.took * KNOWN_RUN_TIMES.saturating_mul(self.bad_runs.followers(since));
+        let part = (attempt.ended - since) / PASSING_PART / lanes + known_run;
+        let is_likely_a_run = attempt.answer == Answer::Refused
+            && !head.fails_with_others
+            && attempt.ended - since >= REFUSED_RUN_LIKELY_AFTER;
         head.passing_max = match rule.passing_from {
-            0 => (part + PASSING_AT_ONCE) / lanes + head.took,
+            0 if is_likely_a_run => Duration::MAX,
+            0 => part + PASSING_AT_ONCE / lanes + head.took,
             _ if head.fails_with_others && attempt.ended - since < OUTAGE_LIKELY_FOR => {
                 Duration::ZERO
             }
-            from if head.pauses >= from + PASSING_AFTER => (part / lanes).max(head.took * 3 / 2),
-            from if head.pauses >= from => part / lanes,
+            from if head.pauses >= from + PASSING_AFTER => part.max(head.took * 3 / 2),
+            from if head.pauses >= from => part,
             _ => Duration::ZERO,
         };
         Next::Witness

@@ -110,7 +110,7 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
     let mut outcome = Outcome::default();
     let mut nodes = Vec::from_iter((0..load.nodes).map(|_| Health::default()));
     let mut lanes = Vec::from_iter((0..load.lanes).map(|_| Lane {
-        course: Course::new(500, TIMEOUT),
+        course: Course::new(500, TIMEOUT).for_service(),
         waiting: BTreeSet::new(),
         arrived: 0,
         next: Next::Batch,
@@ -229,6 +229,41 @@ fn a_run_of_bad_records_ends_with_the_next_good_one() {
 }
 
 #[test]
+fn a_long_run_of_refused_records_costs_seconds_at_a_distant_target() {
+    for (count, limit) in [(300, 30_000), (3_000, 130_000)] {
+        let load = Load::backlog(count + 50);
+        let far_end = |records: &[Record], _| match records[0].1 < count {
+            true => (Answer::Refused, ms(10)),
+            false => (Answer::Taken, ms(10)),
+        };
+        let dead = Vec::from_iter((0..count).map(|number| (0, number)));
+        run(load, ms(limit), far_end).expect(load, &dead);
+    }
+}
+
+/// The gateway has 20 sensors, and the first 10 are bad. The target has time for five requests for each reading.
+#[test]
+fn a_lane_keeps_up_with_runs_of_bad_records_that_come_again_and_again() {
+    for answer in FAILURES {
+        for took in [ms(25), ms(100), ms(400)] {
+            let load = Load {
+                every: took * 5,
+                ..Load::backlog(4_000)
+            };
+            let is_bad = |(_, number): &Record| number % 20 < 10;
+            let far_end = |records: &[Record], _| match records.iter().any(is_bad) {
+                true => (answer, took),
+                false => (Answer::Taken, took),
+            };
+            let outcome = run(load, load.every * 4_040, far_end);
+            let all = (0..load.records).map(|number| (0, number));
+            assert_eq!(outcome.stored.len(), 2_000, "{answer:?}, {took:?}");
+            outcome.expect(load, &Vec::from_iter(all.filter(is_bad)));
+        }
+    }
+}
+
+#[test]
 fn a_device_whose_records_are_all_bad_holds_up_no_other() {
     let (load, is_bad) = (Load::fleet(600, ms(200)), |(lane, number): Record| {
         lane == 0 && number % 3 == 0
@@ -240,6 +275,37 @@ fn a_device_whose_records_are_all_bad_holds_up_no_other() {
             &Vec::from_iter((0..200).map(|number| (0, 3 * number))),
         );
     }
+}
+
+#[test]
+fn a_device_that_is_throttled_for_ever_holds_up_the_others_only_once() {
+    for asked in [Duration::ZERO, ms(30_000)] {
+        for lanes in [1, 8] {
+            let load = Load {
+                lanes,
+                ..Load::fleet(3_600, ms(500))
+            };
+            let is_bad = |(lane, number): Record| lane == 0 && number % 3 == 0;
+            let far_end = choking(Answer::Throttled(asked), is_bad);
+            let dead = Vec::from_iter((0..1_200).map(|number| (0, 3 * number)));
+            run(load, ms(1_810_000), far_end).expect(load, &dead);
+        }
+    }
+}
+
+#[test]
+fn a_quota_that_is_used_up_for_hours_makes_no_dead_letter_and_gets_its_pauses() {
+    let (load, asked, end) = (Load::fleet(300, ms(1_000)), ms(300_000), ms(4 * 3_600_000));
+    let mut refused = 0;
+    let outcome = run(load, end + 2 * asked, |_: &[Record], now| {
+        if (ms(10_000)..end).contains(&now) {
+            refused += 1;
+            return (Answer::Throttled(asked), ms(2));
+        }
+        (Answer::Taken, ms(2))
+    });
+    outcome.expect(load, &[]);
+    assert!(refused < 3 * 48 * load.lanes, "{refused}");
 }
 
 #[test]

@@ -115,6 +115,9 @@ impl Assignment {
         let changes = Arc::<Changes>::default();
         self.lane.watch(Arc::<Changes>::downgrade(&changes));
         let mut course = Course::new(plan.settings.batch_max_messages as usize, plan.timeout());
+        if plan.settings.http.is_some() {
+            course = course.for_service();
+        }
         if self.holds_dead_letters() {
             course = course.for_dead_letters();
         }

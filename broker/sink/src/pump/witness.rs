@@ -10,6 +10,8 @@ use crate::record::Stamped;
 /// A lane that needs a witness claims up to this much. A claim stays in memory.
 pub(super) const WITNESSES_MAX: u64 = 5_000;
 const WITNESS_BYTES_MAX: u64 = 64 << 20;
+/// No shortage cuts a claim. So those of a sink on one node may take only this part of the limits of all backlogs.
+const BUDGET_PART: u64 = 8;
 
 impl Pump<'_> {
     pub(super) async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
@@ -34,12 +36,22 @@ impl Pump<'_> {
         if may_grow {
             let command = AdvanceLane {
                 claim_messages,
-                claim_bytes: WITNESS_BYTES_MAX.min(view.limits.bytes / part),
+                claim_bytes: self.claim_bytes_max().min(view.limits.bytes / part),
                 ..self.advance(0)
             };
             lane.advance(command).await?;
         }
         Ok(may_grow)
+    }
+
+    /// The failing lanes share their part of the budget. The first message comes on top, because even a large one needs a witness.
+    fn claim_bytes_max(&self) -> u64 {
+        let budget = self.assignment.cluster.backlog_budget();
+        let lanes = (self.plan.health.lock().failing()).clamp(1, self.plan.settings.lanes);
+        let share = budget.memory_max.min(budget.disk_max) / BUDGET_PART / u64::from(lanes);
+        let first = self.waiting(1, 0, self.next + 1).pop();
+        let first_bytes = first.and_then(|copy| Some(copy.message?.held_bytes()));
+        WITNESS_BYTES_MAX.min(share + first_bytes.unwrap_or(0))
     }
 
     /// Takes the items of an attempt. If the target has stored a message after a witness of its publisher, that witness is sent again.
