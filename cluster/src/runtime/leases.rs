@@ -131,6 +131,7 @@ impl Leases {
                         let voters = Arc::clone(&status.borrow().voters);
                         let full = full_groups(&node.meta.read(), &voters, &self.full_members(&lease.full));
                         node.disk.set_full_groups(full);
+                        *node.full_members.lock() = lease.full.iter().copied().map(NodeId).collect();
                         node.lagging.lock().clone_from(&lease.behind);
                         incarnation.handle_lagging(&lease.behind);
                         incarnation.barrier.handle_lowest(lease.lowest_applied);

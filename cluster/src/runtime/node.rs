@@ -195,6 +195,8 @@ pub struct Node {
     pub without_quorum: Mutex<Vec<GroupId>>,
     /// The replicas that have not caught up, on whichever nodes, as of the last lease.
     pub lagging: Mutex<Vec<LaggingReplica>>,
+    /// The members that take no new data, as of the last lease.
+    pub full_members: Mutex<Vec<NodeId>>,
     pub lines: Mutex<LogLimit<LogKey>>,
     /// Incremented whenever an incarnation comes Up or ends.
     pub incarnations: watch::Sender<u64>,

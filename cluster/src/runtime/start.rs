@@ -129,6 +129,7 @@ async fn start_node(
         progress: Mutex::new("starting".into()),
         without_quorum: Mutex::default(),
         lagging: Mutex::default(),
+        full_members: Mutex::default(),
         lines: Mutex::default(),
         incarnations: watch::channel(0).0,
         draining: Default::default(),

@@ -1,5 +1,6 @@
 //! Works out which failures the cluster would survive now, and what weakens it. Pure. A node that is Down or not reached counts as
 //! lost already, because a cluster without a majority cannot record that a node is Down. So does a replica that has not caught up.
+//! A group also needs a majority that is not full, or it refuses messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -172,6 +173,8 @@ impl<'a> Losses<'a> {
     fn advice(&self, if_all_are_present: &'static str) -> &'static str {
         if self.present.len() < self.status.nodes.len() {
             BRING_BACK
+        } else if !self.status.full_members.is_empty() {
+            "free some space on the full nodes, and stop no other node meanwhile"
         } else if self.status.lagging.is_empty() {
             if_all_are_present
         } else {
@@ -226,20 +229,23 @@ impl<'a> Losses<'a> {
             .collect()
     }
 
-    /// How many voters beyond a majority would be left. `None` if no majority would.
+    /// How many voters beyond a majority would be left. `None` if no majority would. Full voters count only in a group that refuses
+    /// messages already.
     fn spare(
         &self,
         (group, voters): &(GroupId, Vec<NodeId>),
         lost: &[&NodeStatus],
     ) -> Option<usize> {
-        let is_left =
-            |id: &&NodeId| self.present.contains(*id) && lost.iter().all(|node| node.id != **id);
-        voters
-            .iter()
-            .filter(is_left)
-            .filter(|id| !self.status.lagging.contains(&(*group, **id)))
+        let majority = voters.len() / 2 + 1;
+        let working = voters.iter().filter(|id| {
+            self.present.contains(*id) && !self.status.lagging.contains(&(*group, **id))
+        });
+        let has_space = |id: &NodeId| !self.status.full_members.contains(id);
+        let is_refusing = working.clone().filter(|id| has_space(id)).count() < majority;
+        working
+            .filter(|id| (is_refusing || has_space(id)) && lost.iter().all(|node| node.id != **id))
             .count()
-            .checked_sub(voters.len() / 2 + 1)
+            .checked_sub(majority)
     }
 
     fn count_present(&self, nodes: &[&NodeStatus]) -> usize {
@@ -330,6 +336,16 @@ mod tests {
             "no loss of n4",
             &["reshape"],
         );
+    }
+
+    #[test]
+    fn the_others_are_needed_while_one_node_is_full() {
+        let mut status = cluster("---", &[&[1, 2, 3]]);
+        status.full_members = vec![NodeId(2)];
+        assert_says(&status, "no loss of n1 or n3", &["free some space"]);
+        // A cluster that is full everywhere can still be restarted node by node.
+        status.full_members = [1, 2, 3].map(NodeId).to_vec();
+        assert_says(&status, "the loss of any one node", &[]);
     }
 
     #[test]

@@ -113,6 +113,8 @@ pub struct Status {
     pub behind: Vec<GroupId>,
     /// The replicas that have not caught up since their node came Up, on whichever node.
     pub lagging: Vec<(GroupId, NodeId)>,
+    /// The members that take no new data, for lack of disk space or memory.
+    pub full_members: Vec<NodeId>,
     /// The groups that have lacked a voter since this node came Up, and are getting one.
     pub growing: Vec<GroupId>,
     /// The session groups for which no node has confirmed a quorum for some seconds.

@@ -79,6 +79,7 @@ impl Reporter {
             status.growing = growing(node, &incarnation);
             status.without_quorum = node.without_quorum.lock().clone();
             status.behind = behind(node, &incarnation);
+            status.full_members = node.full_members.lock().clone();
             status.lagging.extend(
                 node.lagging
                     .lock()
