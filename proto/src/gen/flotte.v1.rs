@@ -620,6 +620,9 @@ pub struct PackRule {
     /// Broadcasts take more space in chunks. They are evicted only if the other copies are, and more than this size is still left.
     #[prost(uint64, tag = "5")]
     pub broadcast_bytes: u64,
+    /// Unless 0: a lane of a shared queue looks no further for members with capacity once this many messages wait for busy ones.
+    #[prost(uint32, tag = "6")]
+    pub waiting_max: u32,
 }
 /// The place of a chunk in a pack: a file that it shares with other chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -637,6 +640,9 @@ pub struct ChunkPlace {
     /// This many copies at the front have left the chunk.
     #[prost(uint32, tag = "5")]
     pub skipped: u32,
+    /// Its copies shared their messages with many other queues while they were in memory.
+    #[prost(bool, tag = "6")]
+    pub is_broadcast: bool,
 }
 /// In a snapshot, it stands between the copies of its queue.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2594,12 +2600,15 @@ pub struct GiveWay {
     /// Neither applies to a queue with a connected reader, up to this size. From feature level 9 on.
     #[prost(uint64, tag = "4")]
     pub connected_bytes: u64,
-    /// Lowers `PackRule.resident_bytes` for this entry. From feature level 11 on, like the next field.
+    /// Lowers `PackRule.resident_bytes` for this entry. From feature level 11 on, like the next fields.
     #[prost(uint64, optional, tag = "5")]
     pub resident_bytes: ::core::option::Option<u64>,
     /// The bounds of lanes, which follow from the sizes of their whole queues.
     #[prost(message, repeated, tag = "6")]
     pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
+    /// The cut and the stop apply only to queues that have broadcasts on the disk.
+    #[prost(bool, tag = "7")]
+    pub for_crowd: bool,
 }
 /// As in `GiveWay`, with the measure WHOLE.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3866,6 +3875,8 @@ pub struct StopRecord {
     pub connected_bytes: u64,
     #[prost(message, repeated, tag = "6")]
     pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
+    #[prost(bool, tag = "7")]
+    pub for_crowd: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientRecord {

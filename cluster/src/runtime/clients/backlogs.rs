@@ -9,7 +9,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
 use flotte_cluster_base::tick;
 use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
-use flotte_cluster_steps::clients::backlogs::Limits;
+use flotte_cluster_steps::clients::backlogs::{Limits, is_crowd_largest};
 use flotte_cluster_steps::clients::whole_queues::WholeQueues;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ApplyQueueRules, GiveWay, Measure};
@@ -118,7 +118,11 @@ fn cuts(
     measure: Measure,
     level: FeatureLevel,
 ) -> BTreeMap<GroupId, GiveWay> {
-    let (held, sizes) = survey(node, measure);
+    let (held, mut sizes) = survey(node, measure);
+    let for_crowd = is_crowd_largest(sizes.values());
+    if for_crowd {
+        sizes.values_mut().for_each(|one| *one = one.of_crowd());
+    }
     let laned = WholeQueues::of(&sizes, node.meta.read().placement().len());
     let of_laned = laned.sizes();
     let all = || sizes.values().chain([&of_laned]);
@@ -129,6 +133,7 @@ fn cuts(
     let largest = all().map(|one| one.largest(connected_bytes));
     let wanted = GiveWay {
         connected_bytes,
+        for_crowd,
         ..limits.give_way(
             held,
             largest.fold(Largest::default(), Largest::and),

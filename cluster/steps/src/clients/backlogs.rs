@@ -8,7 +8,7 @@
 //! The load is the use of memory or disk divided by its limit. A message may be in many queues, so the size of a queue does not
 //! tell what a cut frees. Each check therefore cuts the largest queue only by the excess in proportion, and the next one goes on.
 
-use flotte_cluster_state::group::{BacklogSum, Largest};
+use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
 use flotte_proto::{GiveWay, Measure};
 
 /// A cut aims this far below the limit, so that not every check needs one.
@@ -106,6 +106,18 @@ impl Limits {
             ..GiveWay::default()
         }
     }
+}
+
+/// Tells whether the queues with broadcasts on the disk lose first. They count as one queue: if they take more of the disk than all
+/// others, a cut of the largest single queue would empty that, and free almost nothing.
+pub fn is_crowd_largest<'a>(groups: impl Iterator<Item = &'a QueueSizes>) -> bool {
+    let (crowd, others) = groups.fold((0, 0), |(crowd, others), one| {
+        (
+            crowd + one.crowd.file_bytes,
+            others + one.crowd.other_file_bytes,
+        )
+    });
+    crowd > others
 }
 
 /// How many copies one of a node's `groups` may hold before its leader stops the longer queues. One small message may make very

@@ -28,6 +28,8 @@ const JOINING_PART: u64 = 5;
 const PASSED_BYTES: u64 = 256;
 /// So many messages may always wait for their members.
 const PASSED_MIN: u64 = 4_096;
+/// But only so many in each lane while evictions cannot keep a group within its memory, because there may be any number of lanes.
+const WAITING_MAX: u32 = 16;
 /// The inflow is an average over about this time.
 const AVERAGED: Duration = Duration::from_secs(60);
 
@@ -88,12 +90,14 @@ impl GroupMemory {
         let readers_bytes = (self.share(EVICTING) / READERS_PART).max(least / 4 * 3);
         let least = least.max(staying_bytes(now) + readers_bytes);
         let is_crowded = held.chunks.memory_bytes > limits.memory_bytes / JOINING_PART;
+        let is_over = now.resident_bytes.saturating_sub(now.deferred_bytes) > self.share(EVICTING);
         PackRule {
             resident_bytes: self.share(EVICTING).max(least),
             readers_bytes,
             broadcast_bytes: self.share(BROADCASTING),
             spare_percent: clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1)),
             join_from: JOIN_FROM * u32::from(is_crowded),
+            waiting_max: WAITING_MAX * u32::from(is_over),
         }
     }
 

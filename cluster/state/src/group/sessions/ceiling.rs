@@ -40,6 +40,16 @@ impl Largest {
             queues: self.queues + other.queues,
         }
     }
+
+    fn add(&mut self, bytes: u64, yields: bool) {
+        let size = if yields {
+            &mut self.yielding
+        } else {
+            &mut self.keeping
+        };
+        *size = bytes.max(*size);
+        self.queues += 1;
+    }
 }
 
 /// The largest queues of a group, without and with a connected reader.
@@ -49,6 +59,18 @@ pub struct QueueSizes {
     pub connected: Largest,
     /// The lanes that count together with those in other groups. The other fields leave them out.
     pub lanes: Vec<LaneSize>,
+    /// Only for [`Measure::Whole`].
+    pub crowd: Crowd,
+}
+
+/// The queues that have broadcasts on the disk, and may drop them. Each is small, but each holds its own copy of the same messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Crowd {
+    pub offline: Largest,
+    pub connected: Largest,
+    /// What these queues have in files, and what all others have.
+    pub file_bytes: u64,
+    pub other_file_bytes: u64,
 }
 
 /// One lane of a shared queue or of a sink.
@@ -67,18 +89,20 @@ pub struct LaneSize {
 impl QueueSizes {
     /// Counts a queue that holds messages.
     pub fn add(&mut self, bytes: u64, yields: bool, is_connected: bool) {
-        let largest = if is_connected {
-            &mut self.connected
+        if is_connected {
+            self.connected.add(bytes, yields);
         } else {
-            &mut self.offline
-        };
-        let size = if yields {
-            &mut largest.yielding
-        } else {
-            &mut largest.keeping
-        };
-        *size = bytes.max(*size);
-        largest.queues += 1;
+            self.offline.add(bytes, yields);
+        }
+    }
+
+    /// The sizes without the queues outside the crowd.
+    pub fn of_crowd(&self) -> Self {
+        Self {
+            offline: self.crowd.offline,
+            connected: self.crowd.connected,
+            ..Self::default()
+        }
     }
 
     /// The largest queues, if those with a connected reader count only above `connected_bytes`.
@@ -89,6 +113,23 @@ impl QueueSizes {
             keeping: counted(self.connected.keeping),
             ..self.connected
         })
+    }
+}
+
+impl Crowd {
+    fn add(&mut self, one: &Candidate<'_>) {
+        let bytes = one.size(Measure::Whole);
+        let file_bytes = bytes.saturating_sub(one.queue.resident_size().bytes);
+        if !one.yields || !one.queue.has_evicted_broadcasts() {
+            self.other_file_bytes += file_bytes;
+            return;
+        }
+        self.file_bytes += file_bytes;
+        if one.is_connected {
+            self.connected.add(bytes, true);
+        } else {
+            self.offline.add(bytes, true);
+        }
     }
 }
 
@@ -132,6 +173,8 @@ pub struct Ceiling {
 #[derive(Debug, Clone, Copy, Default)]
 struct Bounds {
     whole_bytes: Option<u64>,
+    /// The same for a queue that has broadcasts on the disk.
+    crowd_bytes: Option<u64>,
     resident_bytes: Option<u64>,
     copies: Option<u64>,
 }
@@ -209,7 +252,9 @@ impl Ceiling {
 
 impl Bounds {
     fn stops_for_disk(self, queue: &Queue) -> bool {
-        reaches(self.whole_bytes, queue.size(Measure::Whole))
+        let bytes = queue.size(Measure::Whole);
+        reaches(self.whole_bytes, bytes)
+            || reaches(self.crowd_bytes, bytes) && queue.has_evicted_broadcasts()
     }
 
     fn stops_for_memory(self, queue: &Queue, overflow: Overflow) -> bool {
@@ -317,6 +362,9 @@ impl Sessions {
                 is_connected,
                 ..
             } = one;
+            if measure == Measure::Whole {
+                sizes.crowd.add(&one);
+            }
             match one.lane_of.filter(|_| joins_lanes) {
                 Some(queue) => sizes.lanes.push(LaneSize {
                     name: Bytes::copy_from_slice(one.name),
@@ -333,16 +381,21 @@ impl Sessions {
 
     pub(super) fn ceiling(&self, now_ms: u64) -> Ceiling {
         let bounds = |bytes: fn(&StopRecord) -> u64, copies_max: u64| {
-            let lowest = |measure| {
+            let stops = |measure| {
                 let stops = self.stops.iter();
-                let stops =
-                    stops.filter(|stop| now_ms < stop.until_ms && stop.measure() == measure);
-                stops.map(bytes).min()
+                stops.filter(move |stop| now_ms < stop.until_ms && stop.measure() == measure)
             };
             let is_over = copies_max > 0 && self.resident_copies() >= copies_max;
             Bounds {
-                whole_bytes: lowest(Measure::Whole),
-                resident_bytes: lowest(Measure::Resident),
+                whole_bytes: stops(Measure::Whole)
+                    .filter(|stop| !stop.for_crowd)
+                    .map(bytes)
+                    .min(),
+                crowd_bytes: stops(Measure::Whole)
+                    .filter(|stop| stop.for_crowd)
+                    .map(bytes)
+                    .min(),
+                resident_bytes: stops(Measure::Resident).map(bytes).min(),
                 copies: is_over.then(|| copies_max / self.queue_count().max(1) as u64),
             }
         };
@@ -383,6 +436,7 @@ impl Sessions {
             measure: asked.measure,
             connected_bytes: asked.connected_bytes,
             lanes: asked.lanes.clone(),
+            for_crowd: asked.for_crowd,
         }));
         if asked.trim_bytes.is_some() || asked.lanes.iter().any(|lane| lane.trim_bytes.is_some()) {
             step_over(self.queue_count(), || self.trim(&asked, now_ms));
@@ -436,7 +490,8 @@ impl Sessions {
                 lane.trim_bytes
             })?;
             let before = one.size(asked.measure());
-            (one.yields && before > after).then_some((Reverse(before), after))
+            let is_meant = || !asked.for_crowd || one.queue.has_evicted_broadcasts();
+            (one.yields && before > after && is_meant()).then_some((Reverse(before), after))
         };
         let mut found = Vec::new();
         for (slot, one) in self.all.busy() {

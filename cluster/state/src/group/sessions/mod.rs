@@ -36,7 +36,7 @@ pub use backlog::{Backlog, EndedBacklog, Expiry};
 pub use backlog_sum::BacklogSum;
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};
-pub use ceiling::{Ceiling, LaneSize, Largest, QueueSizes};
+pub use ceiling::{Ceiling, Crowd, LaneSize, Largest, QueueSizes};
 pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;

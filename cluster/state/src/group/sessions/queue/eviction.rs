@@ -19,7 +19,7 @@ const COPIES_MIN: u64 = 64;
 const SMALL_PART: u64 = 8;
 /// The most chunks that one join reads.
 const JOINED_MAX: usize = 16;
-/// The copies of a run that tell whether it holds broadcasts.
+/// So many copies of a run, or chunks of a queue, tell whether it holds broadcasts.
 const SAMPLES: usize = 8;
 
 /// Places in one run of a queue, which become one chunk.
@@ -59,6 +59,13 @@ impl Queue {
             copies: self.copies.len() as u64 + behind,
             bytes: self.resident_bytes,
         }
+    }
+
+    /// Tells whether broadcasts are among the last chunks.
+    pub fn has_evicted_broadcasts(&self) -> bool {
+        let last = self.segments().rev().take(SAMPLES);
+        last.filter_map(|one| one.chunk.packed.as_ref())
+            .any(|packed| packed.place.is_broadcast)
     }
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.

@@ -2,7 +2,7 @@
 //! until that member has capacity, and the messages for other members pass it. See `stalls` for a member that has none for long.
 
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy};
+use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy, SpillRule};
 
 use super::super::counts::Counts;
 use super::super::queue::Queue;
@@ -75,7 +75,9 @@ impl Share {
             let next = self.queue.sent_end();
             let member = self.member_of(next);
             let member = member.filter(|at| self.is_open_for(*at, next));
-            if member.is_none() && !self.may_assign_later() {
+            let may_pass =
+                || self.may_assign_later() && !self.holds_its_part(context.rule, context.now_ms);
+            if member.is_none() && !may_pass() {
                 break;
             }
             self.queue.note_sent(next + 1);
@@ -157,11 +159,12 @@ impl Share {
     }
 
     /// Tells whether a round of assignments is due, although no message, acknowledgement or member has come.
-    pub fn is_due(&self, now_ms: u64) -> bool {
+    pub fn is_due(&self, rule: SpillRule, now_ms: u64) -> bool {
         let may_pass = self.may_assign_later()
             && self.queue.sent_end() < self.queue.head_end()
             && self.members.iter().any(Member::has_capacity)
-            && !self.waits_for_parking();
+            && !self.waits_for_parking()
+            && !self.holds_its_part(rule, now_ms);
         may_pass || self.stalled(now_ms, false).is_some()
     }
 

@@ -1,5 +1,7 @@
 //! Checks the invariants of a shared subscription. For tests.
 
+use flotte_proto::SpillRule;
+
 use super::super::queue::Stage;
 use super::affinity::PASSES_MAX;
 use super::member::Given;
@@ -40,7 +42,8 @@ impl Share {
             copy.is_some_and(|copy| copy.stage != Stage::Done)
         });
         assert!(sent.eq(known), "every assigned message has a holder");
-        let is_held_up = self.is_due(0) && self.returned.waiting().len() >= PASSES_MAX
+        let is_held_up = self.is_due(SpillRule::default(), 0)
+            && (self.returned.waiting().len() >= PASSES_MAX || self.may_have_paused)
             || self.waits_for_parking()
             || self.is_held_by_switch();
         let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);

@@ -151,6 +151,7 @@ impl Shares {
             ceiling: apply
                 .ceiling
                 .for_lane(text.as_bytes(), apply.stops, apply.now_ms),
+            rule: self.spill_rule,
             updates: &mut apply.updates.members,
         };
         let result = change(share, &mut context);

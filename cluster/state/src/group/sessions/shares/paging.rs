@@ -107,7 +107,14 @@ impl Share {
         {
             waiting -= self.stranded(now_ms);
         }
-        !self.is_read() || waiting <= (rule.passed_max / self.lanes().max(1)) as usize
+        let waiting_max = (rule.passed_max / self.lanes().max(1)) as usize;
+        !self.is_read() || waiting <= waiting_max && !self.holds_its_part(rule, now_ms)
+    }
+
+    /// Tells whether the memory is too short for more messages that wait for busy members. No eviction can take those.
+    pub fn holds_its_part(&self, rule: SpillRule, now_ms: u64) -> bool {
+        let max = rule.packs.map_or(0, |packs| packs.waiting_max as usize);
+        max > 0 && self.returned.waiting().len() >= max + self.stranded(now_ms)
     }
 
     /// An upper bound for the number of stranded messages.

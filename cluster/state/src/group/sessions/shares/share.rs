@@ -18,7 +18,7 @@ use flotte_cluster_base::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
     Fate, LaneGrowth, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,
-    SlotSwitch,
+    SlotSwitch, SpillRule,
 };
 use smallvec::SmallVec;
 
@@ -56,6 +56,8 @@ pub(super) struct Share {
     pub assigned_ms: u64,
     /// The messages that began to wait since the last search for messages to park: see `parking`.
     pub new_waiting: u64,
+    /// The last assignment may have stopped early for lack of memory. Only the invariants read it, so it is in no snapshot.
+    pub may_have_paused: bool,
     pub rights: KnownRights,
     pub switch: SlotSwitch,
     /// Deduplication keys of messages that may be retried.
@@ -102,6 +104,7 @@ pub(super) struct ShareContext<'a> {
     pub now_ms: u64,
     pub level: FeatureLevel,
     pub ceiling: Ceiling,
+    pub rule: SpillRule,
     /// The watcher keys of members that have new messages.
     pub updates: &'a mut Vec<Arc<[u8]>>,
 }
@@ -120,6 +123,7 @@ impl Share {
             turn: 0,
             assigned_ms: 0,
             new_waiting: 0,
+            may_have_paused: true,
             switch: SlotSwitch::default(),
             rights: KnownRights::default(),
             keys: OutboxKeys::default(),
@@ -146,6 +150,7 @@ impl Share {
         while self.pass_over_stalled(context) {
             self.assign(context);
         }
+        self.may_have_paused = self.holds_its_part(context.rule, context.now_ms);
     }
 
     pub fn assign(&mut self, context: &mut ShareContext<'_>) {

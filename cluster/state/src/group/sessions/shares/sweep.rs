@@ -16,7 +16,7 @@ impl Shares {
         let all = self.all.values();
         all.filter(move |share| {
             share.queue.may_hold_expired(now_ms)
-                || share.is_due(now_ms)
+                || share.is_due(self.spill_rule, now_ms)
                 || share.first_expired(self.spill_rule, now_ms).is_some()
                 || share.needs_round(self.spill_rule, room, now_ms)
         })

@@ -13,6 +13,7 @@ pub(super) const PACKS: PackRule = PackRule {
     spare_percent: 10_000,
     join_from: 2,
     broadcast_bytes: 9_000,
+    waiting_max: 0,
 };
 
 /// No queue is long enough for a chunk of its own.

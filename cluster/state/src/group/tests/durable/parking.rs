@@ -82,6 +82,29 @@ fn a_slow_member_holds_up_nobody_whatever_the_others_may_read() {
 }
 
 #[test]
+fn few_jobs_wait_for_a_slow_member_while_the_memory_is_short() {
+    let mut team = Team::of_equals(2);
+    let rule = team.rig.spill.as_mut().unwrap();
+    (rule.chunk_copies, rule.begin_copies, rule.passed_max) = (48, 10_000, 10_000);
+    rule.packs = Some(flotte_proto::PackRule {
+        waiting_max: 4,
+        ..super::packs::PACKS
+    });
+    for _ in 0..600 {
+        team.publish(1, None);
+        while team.work(0, 1) {}
+        assert!(team.rig.state.backlog().resident_bytes < 12_000);
+    }
+    while team.work(0, 1) | team.work(1, 1) {}
+    assert_eq!(team.done[0].len() + team.done[1].len(), 600);
+    assert!(
+        team.done
+            .iter()
+            .all(|jobs| !jobs.is_empty() && jobs.is_sorted())
+    );
+}
+
+#[test]
 fn limits_cost_the_oldest_parked_jobs() {
     let mut team = Team::after_an_outage(spilling(), limits(50, Overflow::DropOld), |_| None);
     assert_eq!((team.done[0].len(), team.catch_up()), (100, odd(96)));
