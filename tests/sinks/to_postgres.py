@@ -144,13 +144,15 @@ def test_a_read_only_host_is_left_when_a_function_first_writes(nodes, database):
 
 def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):
     fail_over(nodes, table="kept")
+    fail_over(nodes, statement="CALL keep_ids($1)")
     fail_over(nodes, statement="INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements($1) one ON CONFLICT DO NOTHING")
 
 
 def fail_over(nodes, **how):
     waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with far_ends.postgres() as primary, nodes.sink("standby", postgres=target(primary, **how), lanes=1) as sink:
-        primary.sql("CREATE TABLE ids (id text PRIMARY KEY)")
+        primary.sql("CREATE TABLE ids (id text PRIMARY KEY); CREATE PROCEDURE keep_ids(records jsonb) LANGUAGE plpgsql AS $$ BEGIN "
+                    "INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements(records) one ON CONFLICT DO NOTHING; COMMIT; END $$")
         sink.ctl("test")
         primary.sql("ALTER ROLE flotte SET synchronous_commit = off")
         with far_ends.standby(primary) as standby:

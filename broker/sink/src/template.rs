@@ -135,7 +135,9 @@ impl Template {
             environment,
             setting,
             escape,
-            writes_points: escape == Escape::Line && has_filter("tag") && !text.contains('#'),
+            writes_points: escape == Escape::Line
+                && has_filter("tag")
+                && !text.lines().any(|line| line.trim_start().starts_with('#')),
             reads_json: used.contains("json"),
             is_new,
         })

@@ -203,13 +203,14 @@ fn broadcasts_that_fill_the_disk_cost_a_larger_queue_nothing() {
     const COUNT: u64 = 600;
     let node = with_memory(Launch::new("crowd"), "4 MiB")
         .env("FLOTTE_SESSION__BACKLOG_DISK", "3 MiB")
+        .env("FLOTTE_SESSION__QUEUE_SPILL_MESSAGES", 200)
         .start();
     block_on(async {
         let ids = Vec::from_iter((0..150).map(|number| format!("gone-{number}")));
         for some in ids.chunks(50) {
             join_all(some.iter().map(|id| abandon(node.mqtt(), id, "all"))).await;
         }
-        abandon(node.mqtt(), "backend", "backend/#").await;
+        abandon(node.mqtt(), "backend", "#").await;
         let mut device = publisher(node.mqtt()).await;
         publish_numbers(&mut device, &topic_of("backend"), 0..COUNT).await;
         let is_cut = |sent: u64| {

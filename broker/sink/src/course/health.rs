@@ -36,8 +36,6 @@ pub(crate) struct Health {
     pub(super) misjudged_at: Option<Instant>,
     /// When an unexplained failure has last made a dead letter.
     pub(super) buried_at: Option<Instant>,
-    /// The same for a throttle.
-    pub(super) singled_out_at: Option<Instant>,
 }
 
 impl Health {

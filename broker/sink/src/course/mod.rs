@@ -49,7 +49,8 @@ const PASSING_PART: u32 = 100;
 const PASSING_AT_ONCE: Duration = Duration::from_millis(250);
 /// After a run of bad messages, they may also take this many times as long as its requests would.
 const KNOWN_RUN_TIMES: u32 = 3;
-/// If the target refuses the content of only one publisher for this long, its witnesses may take any time.
+/// After refusals for this long, or three times as long if other publishers fail too, they may take any time.
+/// Each message is tried only once, so that ends.
 const REFUSED_RUN_LIKELY_AFTER: Duration = Duration::from_secs(10);
 /// But a target may take long to fail. So the first such witness goes at the latest this many pauses after its rule allows it.
 const PASSING_AFTER: u32 = 4;
@@ -117,6 +118,8 @@ pub(crate) struct Course {
     holds_dead_letters: bool,
     /// The target may throttle single messages. A database or Kafka does so only for a state of its own, which ends.
     may_single_out: bool,
+    /// When a throttle has last made a dead letter in this lane.
+    singled_out_at: Option<Instant>,
     head: Head,
     /// The latest success that counts for this lane.
     success: Option<Success>,
@@ -144,6 +147,7 @@ impl Course {
             bad_runs: BadRuns::default(),
             holds_dead_letters: false,
             may_single_out: false,
+            singled_out_at: None,
             head: Head::default(),
             success: None,
             flaked_at: None,
@@ -216,7 +220,7 @@ impl Course {
         }
         self.head.is_target_alive = health.is_alive(attempt.ended);
         match attempt.answer {
-            Answer::Throttled(asked) if self.doubts_throttle(health, attempt.ended) => {
+            Answer::Throttled(asked) if self.doubts_throttle(attempt.ended) => {
                 self.head.asked_pause = asked;
                 let failed = Attempt {
                     answer: Answer::Failed,
@@ -224,7 +228,7 @@ impl Course {
                 };
                 let next = self.handle_answer(&failed, health);
                 if next == Next::Bury {
-                    health.singled_out_at = Some(attempt.ended);
+                    self.singled_out_at = Some(attempt.ended);
                 }
                 next
             }
@@ -235,11 +239,11 @@ impl Course {
         }
     }
 
-    fn doubts_throttle(&self, health: &Health, now: Instant) -> bool {
+    fn doubts_throttle(&self, now: Instant) -> bool {
         let has_lasted = |since: Instant| now - since >= THROTTLE_DOUBTED_AFTER;
         self.may_single_out
             && (self.head.failing_since.is_some_and(has_lasted)
-                || is_recent(health.singled_out_at, now))
+                || is_recent(self.singled_out_at, now))
     }
 
     fn handle_answer(&mut self, attempt: &Attempt, health: &mut Health) -> Next {
@@ -458,9 +462,9 @@ impl Course {
         let lanes = health.failing().clamp(1, 8);
         let known_run = head.took * KNOWN_RUN_TIMES.saturating_mul(self.bad_runs.followers(since));
         let part = (attempt.ended - since) / PASSING_PART / lanes + known_run;
-        let is_likely_a_run = attempt.answer == Answer::Refused
-            && !head.fails_with_others
-            && attempt.ended - since >= REFUSED_RUN_LIKELY_AFTER;
+        let likely_after = REFUSED_RUN_LIKELY_AFTER * if head.fails_with_others { 3 } else { 1 };
+        let is_likely_a_run =
+            attempt.answer == Answer::Refused && attempt.ended - since >= likely_after;
         head.passing_max = match rule.passing_from {
             0 if is_likely_a_run => Duration::MAX,
             0 => part + PASSING_AT_ONCE / lanes + head.took,

@@ -230,8 +230,11 @@ fn a_run_of_bad_records_ends_with_the_next_good_one() {
 
 #[test]
 fn a_long_run_of_refused_records_costs_seconds_at_a_distant_target() {
-    for (count, limit) in [(300, 30_000), (3_000, 130_000)] {
-        let load = Load::backlog(count + 50);
+    for (count, publishers, limit) in [(300, 1, 30_000), (3_000, 1, 130_000), (600, 2, 60_000)] {
+        let load = Load {
+            publishers,
+            ..Load::backlog(count + 50)
+        };
         let far_end = |records: &[Record], _| match records[0].1 < count {
             true => (Answer::Refused, ms(10)),
             false => (Answer::Taken, ms(10)),

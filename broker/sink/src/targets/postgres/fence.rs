@@ -6,9 +6,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::future::{join, join3};
+use futures::future::join4;
 use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::{Client, Error};
+use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
 const FENCE: &str = "SELECT set_config('client_min_messages', 'warning', true), pg_logical_emit_message(true, 'flotte', ''),
     CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
@@ -16,6 +16,9 @@ const FENCE: &str = "SELECT set_config('client_min_messages', 'warning', true), 
 const SYNC: &str = "SELECT CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
 /// A pooler does not keep this setting.
 const SYNC_OF_SESSION: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
+
+/// It changes with each start of a server, and with each recovery from a crash.
+const LIFE: &str = "SELECT concat(extract(epoch FROM pg_postmaster_start_time()), extract(epoch FROM stats_reset)) FROM pg_stat_bgwriter";
 
 /// The query that makes the commit of a batch wait.
 #[derive(Clone, Copy)]
@@ -25,6 +28,8 @@ pub(super) struct Fence(&'static str);
 pub(super) enum Failed {
     Statement(Error),
     Fence(Error),
+    /// The server that has run the fence may have lost the rows.
+    Restarted,
 }
 
 /// Whether a commit has stopped waiting for a standby. The server then sends only a warning, and reports a success.
@@ -74,24 +79,32 @@ impl Fence {
         client: &Client,
         statement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Failed> {
-        let (begin, commit) = (
-            client.batch_execute("BEGIN"),
-            client.batch_execute("COMMIT"),
-        );
-        let (begun, fenced, committed) = join3(begin, self.after(client, statement), commit).await;
+        let [begin, fence, commit] =
+            ["BEGIN", self.0, "COMMIT"].map(|text| client.batch_execute(text));
+        let (begun, stored, fenced, committed) = join4(begin, statement, fence, commit).await;
         begun.map_err(Failed::Fence)?;
-        fenced?;
+        stored.map_err(Failed::Statement)?;
+        fenced.map_err(Failed::Fence)?;
         committed.map_err(Failed::Statement)
     }
 
-    /// For a procedure that commits by itself. Both go out together, so PgBouncer runs them on one connection.
+    /// For a procedure that commits by itself. The fence must not go out with it: it would go on waiting after a cancel.
     pub async fn after(
         self,
         client: &Client,
         statement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Failed> {
-        let (stored, fenced) = join(statement, client.batch_execute(self.0)).await;
-        stored.map_err(Failed::Statement)?;
-        fenced.map_err(Failed::Fence)
+        let before = last_value(client, LIFE).await?;
+        statement.await.map_err(Failed::Statement)?;
+        let after = last_value(client, &format!("{}; {LIFE}", self.0)).await?;
+        (before == after).then_some(()).ok_or(Failed::Restarted)
     }
+}
+
+async fn last_value(client: &Client, query: &str) -> Result<Option<String>, Failed> {
+    let answer = client.simple_query(query).await.map_err(Failed::Fence)?;
+    Ok(answer.iter().rev().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.try_get(0).ok()?.map(String::from),
+        _ => None,
+    }))
 }

@@ -248,7 +248,11 @@ impl Session {
         let tried = self.execute(b"[]").await;
         self.client.batch_execute("ROLLBACK").await?;
         match tried {
-            Err(error) if is_refusal(&error) || has_tried_to_commit(&error) => Ok(()),
+            Err(error) if is_refusal(&error) => Ok(()),
+            Err(error) if has_tried_to_commit(&error) => {
+                self.database.commits_itself.store(true, Ordering::Relaxed);
+                Ok(())
+            }
             tried => tried,
         }
     }
@@ -288,6 +292,7 @@ impl Session {
         match result {
             Ok(()) => set_progress(items, Progress::Stored),
             Err(Failed::Fence(error)) => return Err(Failure::away(explained(&error))),
+            Err(Failed::Restarted) => return Err(Failure::away("the server has restarted")),
             Err(Failed::Statement(error)) => {
                 // A function may write only for records, so a standby has passed the check.
                 if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
@@ -344,7 +349,13 @@ impl Connection for Session {
                 "that a repeated batch reaches the standbys, for lack of `pg_logical_emit_message`: {why}"
             ))
         };
-        let tested = self.without_fence.as_ref().map(except).unwrap_or_default();
+        let tested = match &self.without_fence {
+            Some(why) => except(why),
+            None if self.database.commits_itself.load(Ordering::Relaxed) => {
+                Tested::except("the procedure from its first COMMIT on".to_owned())
+            }
+            None => Tested::default(),
+        };
         Box::pin(async { Ok(tested) })
     }
 

@@ -120,7 +120,7 @@ impl Crowd {
     fn add(&mut self, one: &Candidate<'_>) {
         let bytes = one.size(Measure::Whole);
         let file_bytes = bytes.saturating_sub(one.queue.resident_size().bytes);
-        if !one.yields || !one.queue.has_evicted_broadcasts() {
+        if !one.yields || !one.queue.is_of_crowd() {
             self.other_file_bytes += file_bytes;
             return;
         }
@@ -253,8 +253,7 @@ impl Ceiling {
 impl Bounds {
     fn stops_for_disk(self, queue: &Queue) -> bool {
         let bytes = queue.size(Measure::Whole);
-        reaches(self.whole_bytes, bytes)
-            || reaches(self.crowd_bytes, bytes) && queue.has_evicted_broadcasts()
+        reaches(self.whole_bytes, bytes) || reaches(self.crowd_bytes, bytes) && queue.is_of_crowd()
     }
 
     fn stops_for_memory(self, queue: &Queue, overflow: Overflow) -> bool {
@@ -490,7 +489,7 @@ impl Sessions {
                 lane.trim_bytes
             })?;
             let before = one.size(asked.measure());
-            let is_meant = || !asked.for_crowd || one.queue.has_evicted_broadcasts();
+            let is_meant = || !asked.for_crowd || one.queue.is_of_crowd();
             (one.yields && before > after && is_meant()).then_some((Reverse(before), after))
         };
         let mut found = Vec::new();

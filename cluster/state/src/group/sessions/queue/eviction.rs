@@ -61,11 +61,15 @@ impl Queue {
         }
     }
 
-    /// Tells whether broadcasts are among the last chunks.
-    pub fn has_evicted_broadcasts(&self) -> bool {
-        let last = self.segments().rev().take(SAMPLES);
-        last.filter_map(|one| one.chunk.packed.as_ref())
-            .any(|packed| packed.place.is_broadcast)
+    /// Tells whether broadcasts are among the last chunks, and the queue does not begin with a long backlog of its own. Older chunks
+    /// tell less, because one that is packed anew no longer counts as a broadcast.
+    pub fn is_of_crowd(&self) -> bool {
+        let places = || {
+            self.segments()
+                .map(|one| Some(one.chunk.packed.as_ref()?.place))
+        };
+        let mut last = places().rev().take(SAMPLES).flatten();
+        last.any(|place| place.is_broadcast) && places().take(SAMPLES).all(|place| place.is_some())
     }
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.

@@ -19,10 +19,14 @@ impl Share {
         ceiling.narrow(self.limits, &self.queue, bytes, || self.is_read())
     }
 
-    /// Tells whether messages wait in memory for particular members. Only parking brings those to the disk.
+    /// Tells whether any number of messages may wait in memory for particular members. Only parking brings those to the disk. Those
+    /// that wait only for a busy member need no cut, because a shortage bounds them.
     fn holds_for_members(&self) -> bool {
+        let mut pairs = self.members.windows(2);
+        let are_unequal = pairs.any(|pair| pair[0].terms.rights != pair[1].terms.rights);
         !self.returned.waiting().is_empty()
-            && (self.has_affinity() || self.has_parked() || self.returned.has_refusals())
+            && (self.returned.has_refusals()
+                || are_unequal && (self.has_affinity() || self.has_parked()))
     }
 
     pub(super) fn is_evictable(&self, rule: SpillRule) -> bool {
