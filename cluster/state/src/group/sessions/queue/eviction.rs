@@ -61,15 +61,17 @@ impl Queue {
         }
     }
 
-    /// Tells whether broadcasts are among the last chunks, and the queue does not begin with a long backlog of its own. Older chunks
-    /// tell less, because one that is packed anew no longer counts as a broadcast.
+    /// Tells whether a queue that gets broadcasts begins with packs, and not with a long backlog of its own. A chunk that is packed
+    /// anew no longer counts as a broadcast. So the newest copies decide, in the last chunks or in memory.
     pub fn is_of_crowd(&self) -> bool {
         let places = || {
             self.segments()
                 .map(|one| Some(one.chunk.packed.as_ref()?.place))
         };
         let mut last = places().rev().take(SAMPLES).flatten();
-        last.any(|place| place.is_broadcast) && places().take(SAMPLES).all(|place| place.is_some())
+        self.has_chunks()
+            && places().take(SAMPLES).all(|place| place.is_some())
+            && (last.any(|place| place.is_broadcast) || self.broadcast_bytes() > 0)
     }
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.

@@ -332,6 +332,28 @@ fn broadcasts_go_to_the_disk_last_and_a_cut_for_memory_leaves_the_newest() {
 }
 
 #[test]
+fn a_cut_and_a_stop_for_a_crowd_spare_a_larger_queue() {
+    let mut rig = short_of_memory(PACKS).fleet();
+    (0..200).for_each(|number| rig.command(None, number, None));
+    let mut rig = rig.away(&["backend"], roomy());
+    (0..300).for_each(|number| rig.command(Some("backend"), number, None));
+    let sizes = rig.state.sessions().sizes(Measure::Whole);
+    let crowd = sizes.of_crowd().largest(0);
+    assert!(sizes.crowd.file_bytes > sizes.crowd.other_file_bytes);
+    assert!(crowd.queues == 6 && crowd.yielding < sizes.largest(0).yielding);
+    let asked = flotte_proto::GiveWay {
+        trim_bytes: Some(crowd.yielding / 2),
+        stop_bytes: Some(crowd.yielding / 2),
+        for_crowd: true,
+        ..Default::default()
+    };
+    rig.run(A, Command::GiveWay(asked));
+    rig.command(Some("backend"), 300, None);
+    assert!(rig.queued("backend").into_iter().eq(0..=300));
+    assert!(CLIENTS.iter().all(|client| rig.queued(client).len() < 200));
+}
+
+#[test]
 fn a_shared_queue_is_evicted_and_loses_nothing_for_memory() {
     let mut rig = short_of_memory(PACKS).with_jobs(100);
     assert!(rig.state.backlog().resident_bytes <= PACKS.resident_bytes);
