@@ -1,18 +1,22 @@
 //! Chooses the partition of an item, and encodes the items of a partition as one record batch.
 
-use std::io;
+use std::io::{self, Write as _};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use flotte_api::sinks::KafkaCompression;
 use kafka_protocol::records::{
     Compression, NO_PARTITION_LEADER_EPOCH, NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_SEQUENCE, Record,
     RecordBatchEncoder, RecordEncodeOptions, TimestampType,
 };
+use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
 
 use crate::batch::Item;
 
 /// More than a record needs beside its key, value and MQTT topic, even in a record batch of its own.
 const OVERHEAD_BYTES: usize = 160;
+
+/// Appends the compressed records to a batch.
+type Compressor = fn(&[u8], &mut BytesMut) -> io::Result<()>;
 
 /// The same as in Java's producer. Records without a key follow their publisher, so that they keep their order.
 pub(super) fn partition_of(item: &Item, partitions: usize) -> usize {
@@ -62,8 +66,35 @@ pub(super) fn encode<'a>(
         },
     };
     let mut batch = BytesMut::new();
-    RecordBatchEncoder::encode(&mut batch, &records, &options).map_err(io::Error::other)?;
+    let compressor = compressor_of(options.compression).map(|compress| {
+        move |plain: &mut BytesMut, batch: &mut BytesMut, _| Ok(compress(plain, batch)?)
+    });
+    RecordBatchEncoder::encode_with_custom_compression(&mut batch, &records, &options, compressor)
+        .map_err(io::Error::other)?;
     Ok(batch.freeze())
+}
+
+/// `None` if the protocol's library has the compression.
+fn compressor_of(compression: Compression) -> Option<Compressor> {
+    match compression {
+        Compression::Lz4 => Some(|plain, batch| {
+            // Kafka reads only independent blocks.
+            let frame = FrameInfo::new()
+                .block_mode(BlockMode::Independent)
+                .block_size(BlockSize::Max64KB);
+            let mut encoder = FrameEncoder::with_frame_info(frame, batch.writer());
+            encoder.write_all(plain)?;
+            Ok(encoder.try_finish()?)
+        }),
+        Compression::Zstd => Some(|plain, batch| {
+            batch.put_slice(&zstd::bulk::compress(
+                plain,
+                zstd::DEFAULT_COMPRESSION_LEVEL,
+            )?);
+            Ok(())
+        }),
+        Compression::None | Compression::Gzip | Compression::Snappy => None,
+    }
 }
 
 fn key_of(item: &Item) -> Option<&str> {
