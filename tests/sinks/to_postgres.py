@@ -145,12 +145,16 @@ def test_a_read_only_host_is_left_when_a_function_first_writes(nodes, database):
 def test_a_batch_is_delivered_only_when_the_synchronous_standby_has_it(nodes, _):
     fail_over(nodes, table="kept")
     fail_over(nodes, statement="CALL keep_ids($1)")
+    fail_over(nodes, revoked="pg_logical_emit_message(boolean, text, text)", statement="CALL keep_ids($1)")
     fail_over(nodes, statement="INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements($1) one ON CONFLICT DO NOTHING")
 
 
-def fail_over(nodes, **how):
+def fail_over(nodes, revoked=None, **how):
     waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    with far_ends.postgres() as primary, nodes.sink("standby", postgres=target(primary, **how), lanes=1) as sink:
+    with far_ends.postgres() as primary, contextlib.ExitStack() as sinks:
+        if revoked:
+            primary.as_admin("\\c fleet", f"REVOKE ALL ON FUNCTION {revoked} FROM PUBLIC")
+        sink = sinks.enter_context(nodes.sink("standby", postgres=target(primary, **how), lanes=1))
         primary.sql("CREATE TABLE ids (id text PRIMARY KEY); CREATE PROCEDURE keep_ids(records jsonb) LANGUAGE plpgsql AS $$ BEGIN "
                     "INSERT INTO ids SELECT one ->> 'id' FROM jsonb_array_elements(records) one ON CONFLICT DO NOTHING; COMMIT; END $$")
         sink.ctl("test")

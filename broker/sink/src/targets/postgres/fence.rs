@@ -14,6 +14,9 @@ const FENCE: &str = "SELECT set_config('client_min_messages', 'warning', true), 
     CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
 /// The part that needs no right.
 const SYNC: &str = "SELECT CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
+/// A fence in a transaction of its own must write something. This one does so without the right for a message, but at a higher cost.
+const WRITE: &str = "SELECT lo_unlink(lo_create(0)),
+    CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END";
 /// A pooler does not keep this setting.
 const SYNC_OF_SESSION: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
 
@@ -52,9 +55,7 @@ impl Fence {
     /// Finds out what a connection can run. The error says why that is not the whole fence: its user lacks a right, or another
     /// database speaks this protocol. Its commits then wait as far as they can.
     pub async fn choose(client: &Client) -> Result<(Option<Self>, Option<Error>), Error> {
-        // The server checks the functions, but calls none.
-        let check = format!("{FENCE} WHERE random() < 0");
-        match client.batch_execute(&check).await {
+        match client.batch_execute(&checked(FENCE)).await {
             Ok(()) => Ok((Some(Self(FENCE)), None)),
             Err(error) if error.code().is_none() || super::is_of_server(&error) => Err(error),
             Err(error) => {
@@ -94,11 +95,22 @@ impl Fence {
         client: &Client,
         statement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Failed> {
-        let before = last_value(client, LIFE).await?;
+        let (fence, first) = if self.0 == FENCE {
+            (FENCE, LIFE)
+        } else {
+            // The procedure must not run if no fence can follow.
+            (WRITE, &*format!("{}; {LIFE}", checked(WRITE)))
+        };
+        let before = last_value(client, first).await?;
         statement.await.map_err(Failed::Statement)?;
-        let after = last_value(client, &format!("{}; {LIFE}", self.0)).await?;
+        let after = last_value(client, &format!("{fence}; {LIFE}")).await?;
         (before == after).then_some(()).ok_or(Failed::Restarted)
     }
+}
+
+/// The server checks the rights for the functions of this query, but calls none.
+fn checked(fence: &str) -> String {
+    format!("{fence} WHERE random() < 0")
 }
 
 async fn last_value(client: &Client, query: &str) -> Result<Option<String>, Failed> {
