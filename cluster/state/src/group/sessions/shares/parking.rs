@@ -92,7 +92,8 @@ impl Share {
 
     pub(super) fn is_search_due(&self, rule: SpillRule) -> bool {
         let waiting = self.returned.waiting().len() as u64;
-        let is_long = self.queue.is_paged() || waiting >= rule.begin_copies.into();
+        let is_long =
+            self.queue.is_paged() || waiting >= rule.begin_copies.into() || is_short(rule);
         let may_fill_chunk = || {
             (1..=waiting.min(self.new_waiting))
                 .contains(&self.parking_rule(rule).chunk_copies.into())
@@ -108,7 +109,9 @@ impl Share {
 
     /// Each busy owner has up to two chunks in memory: one to read, and one to fill. Together, they take half of what the rule allows.
     fn parking_rule(&self, mut rule: SpillRule) -> SpillRule {
-        if self.has_affinity() {
+        if is_short(rule) {
+            rule.chunk_copies = rule.chunk_copies.div_ceil(SHRINKING_MAX);
+        } else if self.has_affinity() {
             let busy = self.members.iter().filter(|one| is_full(one)).count() as u32;
             let copies =
                 (rule.passed_max / self.lanes().max(1)).min(2 * OWNED_MAX) / (4 * busy.max(1));
@@ -249,4 +252,9 @@ impl Share {
         }
         self.handle_members_changed();
     }
+}
+
+/// Tells whether evictions cannot keep the group within its memory. They take no waiting job, so those are parked early.
+fn is_short(rule: SpillRule) -> bool {
+    rule.packs.is_some_and(|packs| packs.waiting_max > 0)
 }

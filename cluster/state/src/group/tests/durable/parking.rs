@@ -105,6 +105,27 @@ fn few_jobs_wait_for_a_slow_member_while_the_memory_is_short() {
 }
 
 #[test]
+fn few_jobs_for_an_offline_member_stay_in_a_short_memory() {
+    for strategy in STRATEGIES {
+        let mut team = Team::new(spilling(), 2, strategy, roomy());
+        let rule = team.rig.spill.as_mut().unwrap();
+        (rule.chunk_copies, rule.begin_copies, rule.passed_max) = (96, 10_000, 10_000);
+        rule.packs = Some(flotte_proto::PackRule {
+            waiting_max: 4,
+            ..super::packs::PACKS
+        });
+        team.come(0);
+        for _ in 0..200 {
+            team.publish(1, None);
+            team.work(0, usize::MAX);
+            assert!(team.rig.state.backlog().copies < 40, "{strategy:?}");
+        }
+        assert_eq!(team.done[0].len(), 100, "{strategy:?}");
+        assert_eq!(team.catch_up(), odd(0), "{strategy:?}");
+    }
+}
+
+#[test]
 fn limits_cost_the_oldest_parked_jobs() {
     let mut team = Team::after_an_outage(spilling(), limits(50, Overflow::DropOld), |_| None);
     assert_eq!((team.done[0].len(), team.catch_up()), (100, odd(96)));
