@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_sinks::{Change, MatchedLane, Outcome, Sink};
-use flotte_cluster_state::group::{LaneView, PageSize, QueueWatcher, QueuedCopy};
+use flotte_cluster_state::group::{LaneView, Listing, PageSize, QueueWatcher, QueuedCopy};
 use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::session_command::Command;
@@ -92,13 +92,13 @@ impl SinkLane {
         leader == Some(self.node.id) && self.is_readable()
     }
 
-    /// Tells whether this node holds its lease, and has a whole replica of the lane.
+    /// Tells whether this node holds its lease, and has a whole and current replica of the lane.
     pub fn is_readable(&self) -> bool {
         let node = &self.node;
         node.lease.held()
             && !self.incarnation.tasks.end.is_cancelled()
             && node
-                .machine_of(self.group)
+                .current_machine(self.group)
                 .is_some_and(|machine| !machine.read().is_loading())
     }
 
@@ -109,7 +109,15 @@ impl SinkLane {
         Some(machine.read().sink_lane(&self.id, now_ms))
     }
 
-    /// The copies from a number on, claimed or not.
+    /// All messages from a number on. It is empty without a local replica.
+    pub fn listing(&self, from: u64) -> Listing {
+        let machine = self.node.machine_of(self.group);
+        machine.map_or_else(Listing::default, |machine| {
+            machine.read().sink_listing(&self.id, from)
+        })
+    }
+
+    /// The copies in memory from a number on, claimed or not.
     pub fn page(&self, from: u64, copies: usize, bytes: u64) -> Vec<QueuedCopy> {
         let machine = self.node.machine_of(self.group);
         machine.map_or(Vec::new(), |machine| {

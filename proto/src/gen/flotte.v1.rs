@@ -376,6 +376,9 @@ pub struct BackupMessage {
     pub slot: u32,
     #[prost(bool, tag = "13")]
     pub ordered: bool,
+    /// As in StoredMessage.
+    #[prost(bool, tag = "14")]
+    pub is_broadcast: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupSession {
@@ -640,9 +643,6 @@ pub struct ChunkPlace {
     /// This many copies at the front have left the chunk.
     #[prost(uint32, tag = "5")]
     pub skipped: u32,
-    /// Its copies shared their messages with many other queues while they were in memory.
-    #[prost(bool, tag = "6")]
-    pub is_broadcast: bool,
 }
 /// In a snapshot, it stands between the copies of its queue.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -749,6 +749,9 @@ pub struct ChunkSummary {
     /// One bit for each hash slot that a parked chunk holds. Empty = unknown.
     #[prost(fixed64, repeated, tag = "7")]
     pub slots: ::prost::alloc::vec::Vec<u64>,
+    /// All its messages are broadcasts: see `StoredMessage`.
+    #[prost(bool, tag = "8")]
+    pub is_broadcast: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExpiryBand {
@@ -2606,9 +2609,9 @@ pub struct GiveWay {
     /// The bounds of lanes, which follow from the sizes of their whole queues.
     #[prost(message, repeated, tag = "6")]
     pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
-    /// The cut and the stop apply only to queues that have broadcasts on the disk.
+    /// The sizes count only the broadcasts that a queue has on the disk. No other message is dropped or stopped.
     #[prost(bool, tag = "7")]
-    pub for_crowd: bool,
+    pub for_broadcasts: bool,
 }
 /// As in `GiveWay`, with the measure WHOLE.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2974,6 +2977,9 @@ pub struct AdvanceLane {
     /// Drops all copies.
     #[prost(bool, tag = "6")]
     pub discards: bool,
+    /// From feature level 11 on: the present dead letters may be claimed, also by later commands.
+    #[prost(bool, tag = "7")]
+    pub resends: bool,
 }
 /// A part of a message that is too large for one command. The parts hold the properties, then the payload. Received parts are
 /// dropped when the incarnation of the proposing node ends. The reply is MessagePartReply.
@@ -3876,7 +3882,7 @@ pub struct StopRecord {
     #[prost(message, repeated, tag = "6")]
     pub lanes: ::prost::alloc::vec::Vec<LaneBound>,
     #[prost(bool, tag = "7")]
-    pub for_crowd: bool,
+    pub for_broadcasts: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientRecord {
@@ -3941,6 +3947,9 @@ pub struct StoredMessage {
     /// State time at which the message was enqueued.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
+    /// From feature level 11 on: several queues with a backlog have got the message at once.
+    #[prost(bool, tag = "5")]
+    pub is_broadcast: bool,
     /// The size of a payload that follows as parts; 0 = the payload is in `message`.
     #[prost(uint64, tag = "10")]
     pub payload_bytes: u64,
@@ -4315,6 +4324,9 @@ pub struct ChunkCopy {
     /// The members that have refused the message, as places in the list of its ChunkRecord.
     #[prost(uint32, repeated, tag = "7")]
     pub refusers: ::prost::alloc::vec::Vec<u32>,
+    /// As in StoredMessage.
+    #[prost(bool, tag = "8")]
+    pub is_broadcast: bool,
 }
 /// Counts of copies by outcome, since the group was created.
 #[derive(Clone, PartialEq, ::prost::Message)]

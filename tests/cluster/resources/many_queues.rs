@@ -199,6 +199,36 @@ fn a_broadcast_to_many_sessions_goes_to_the_disk_if_that_has_room() {
 }
 
 #[test]
+fn broadcasts_that_fill_the_disk_cost_a_larger_queue_nothing() {
+    const COUNT: u64 = 600;
+    let node = with_memory(Launch::new("crowd"), "4 MiB")
+        .env("FLOTTE_SESSION__BACKLOG_DISK", "3 MiB")
+        .env("FLOTTE_SESSION__QUEUE_SPILL_MESSAGES", 200)
+        .start();
+    block_on(async {
+        let ids = Vec::from_iter((0..150).map(|number| format!("gone-{number}")));
+        for some in ids.chunks(50) {
+            join_all(some.iter().map(|id| abandon(node.mqtt(), id, "all"))).await;
+        }
+        abandon(node.mqtt(), "backend", "#").await;
+        let mut device = publisher(node.mqtt()).await;
+        publish_numbers(&mut device, &topic_of("backend"), 0..COUNT).await;
+        let is_cut = |sent: u64| {
+            let session = admin::json(node.admin(), "/api/v1/sessions/gone-7").unwrap();
+            session["queue"]["messages"].as_u64().unwrap() < sent / 2
+        };
+        let mut sent = 0;
+        while !is_cut(sent) {
+            assert!(sent < 100_000, "the broadcasts are never cut");
+            publish_numbers(&mut device, "all", COUNT + sent..COUNT + sent + 100).await;
+            sent += 100;
+        }
+        let kept = drain(node.mqtt(), "backend", COUNT - 1).await;
+        assert_eq!(kept, Vec::from_iter(0..COUNT));
+    });
+}
+
+#[test]
 fn a_sink_with_lanes_loses_before_a_backend_that_is_smaller_than_all_of_them() {
     const COUNT: u64 = 2_000;
     let node = Launch::new("full")

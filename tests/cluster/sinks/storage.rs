@@ -5,7 +5,7 @@ use flotte_tests::release::Release;
 use flotte_tests::{Broker, Cluster, Launch, Volume, admin, block_on, publish, skip};
 use serde_json::json;
 
-use super::{Hook, post, sinks};
+use super::{Hook, column, post, sinks};
 use crate::backup::{backup, guest, restore};
 use crate::common::{ctl, publish_numbers, wait_replicas_agree};
 use crate::membership::recovery::recover;
@@ -47,6 +47,47 @@ fn a_full_lane_follows_its_own_policy_and_ends_with_its_sink() {
     super::until_blocking(super::START_LIMIT, "no backlog", || {
         (admin::metric(node.admin(), "flotte_backlog_memory_bytes")? == 0.0).then_some(())
     });
+}
+
+#[test]
+fn dead_letters_of_many_times_the_memory_survive_a_kill_and_a_restore() {
+    const COUNT: u64 = 3_000;
+    let small = |name| Launch::new(name).env("FLOTTE_SESSION__BACKLOG_MEMORY", "1 MiB");
+    let mut node = small("one").start();
+    let hook = Hook::add(&node, json!({}));
+    // A record without this value cannot be sent.
+    let url = hook.service.url("/in");
+    hook.change(
+        &node,
+        json!({ "http": { "url": url, "template": "{{ json.t }}" } }),
+    );
+    let topic = hook.topic(&"t".repeat(1_000));
+    block_on(async { publish_numbers(&mut guest(&node).await, &topic, 0..COUNT).await });
+    hook.wait(&node, "/dead", COUNT);
+    hook.wait(&node, "/queue/messages", 0);
+    let file = backup(&node);
+    node.kill9();
+    node.respawn();
+    node.wait_ready();
+    let (mut listed, mut cursor) = (Vec::new(), Some(String::new()));
+    while let Some(from) = cursor {
+        let page = hook.get(&node, &format!("/dead?limit=1000&cursor={from}"));
+        listed.extend(column(page["items"].as_array().expect("items"), "payload"));
+        cursor = page["next"].as_str().map(String::from);
+    }
+    assert_eq!(
+        listed,
+        Vec::from_iter((0..COUNT).map(|number| number.to_string()))
+    );
+    sinks(&node, &["dead", &hook.name, "--drop"]);
+    assert_eq!(hook.get(&node, "")["dead"], 0);
+
+    let node = small("restored").start();
+    restore(&node, &file);
+    let hook = Hook::take_over(&node, &hook.name);
+    sinks(&node, &["resend", &hook.name]);
+    hook.expect(0..COUNT);
+    hook.wait(&node, "/dead", 0);
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Assignment {
             letters.retain(|_| results.next() != Some(&true));
             count = letters.len();
             if added.contains(&false) {
-                self.report("there is no room for more dead letters: resend or drop them, or raise `queue_max_bytes` or `session.backlog_memory`".into());
+                self.report("there is no room for more dead letters: resend or drop them, or raise `queue_max_bytes` or the limits of backlogs".into());
                 // A refused letter goes through the log too, so try only one.
                 count = 1;
                 sleep(pause).await;

@@ -168,6 +168,10 @@ impl<'a> Pump<'a> {
         let (limits, is_active) = (self.plan.limits(&lane.id), !sink.record.paused);
         // One lane connects without a message, so that the state of a new sink shows a wrong password.
         let mut must_connect = is_active && lane.id == sink.lanes()[0];
+        // After a start or an election, the replica may still show messages that are settled.
+        stop.run_until_cancelled(lane.advance(AdvanceLane::default()))
+            .await
+            .transpose()?;
         while self.assignment.is_valid()
             && let Some(view) = lane.view()
         {
@@ -175,7 +179,7 @@ impl<'a> Pump<'a> {
                 self.next = view.first;
                 (self.ahead, self.witnesses) = Default::default();
             }
-            let claim_in = self.claim_in(&view).filter(|_| is_active && self.claims());
+            let claim_in = self.claim_in(&view).filter(|_| is_active);
             if view.limits != limits {
                 lane.advance(AdvanceLane {
                     limits: Some(limits),
@@ -236,14 +240,14 @@ impl<'a> Pump<'a> {
         let _ = timeout(pause, stop.cancelled()).await;
     }
 
-    /// Only an operator claims dead letters.
-    fn claims(&self) -> bool {
-        !self.assignment.holds_dead_letters()
+    /// Before feature level 11, a claim would also take the dead letters that no operator has resent.
+    fn claims(&self, view: &LaneView) -> bool {
+        !self.assignment.holds_dead_letters() || view.claimed_end < view.claimable_end
     }
 
     /// How long the unclaimed messages wait for more. They must not fill a small queue meanwhile.
     fn claim_in(&self, view: &LaneView) -> Option<Duration> {
-        let (settings, count) = (&self.plan.settings, view.end - view.claimed_end);
+        let (settings, count) = (&self.plan.settings, view.claimable_end - view.claimed_end);
         let is_full = count
             >= settings
                 .batch_max_messages
@@ -435,8 +439,8 @@ impl<'a> Pump<'a> {
         if self.next > before {
             outages.end(&lane.id);
             self.settle_at = Some(Instant::now() + SETTLE_WITHIN);
-            if lane.view().is_some_and(|view| self.next < view.claimed_end) {
-                drop(self.propose(CLAIMED_BATCHES * u64::from(self.claims())));
+            if let Some(view) = lane.view().filter(|view| self.next < view.claimed_end) {
+                drop(self.propose(CLAIMED_BATCHES * u64::from(self.claims(&view))));
             }
         }
         Ok(())

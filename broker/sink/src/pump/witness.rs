@@ -27,12 +27,12 @@ impl Pump<'_> {
     /// messages need no such room, because they leave a full lane.
     pub(super) async fn claim_witnesses(&mut self) -> Result<bool, Refused> {
         let lane = &self.assignment.lane;
-        let Some(view) = lane.view().filter(|_| self.claims()) else {
+        let Some(view) = lane.view().filter(|view| self.claims(view)) else {
             return Ok(false);
         };
         let part = if self.course.is_refused() { 1 } else { 2 };
         let claim_messages = (u64::from(view.limits.messages) / part).clamp(2, WITNESSES_MAX);
-        let may_grow = view.claimed_end < view.end.min(view.first + claim_messages);
+        let may_grow = view.claimed_end < view.claimable_end.min(view.first + claim_messages);
         if may_grow {
             let command = AdvanceLane {
                 claim_messages,

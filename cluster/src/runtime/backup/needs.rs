@@ -78,7 +78,7 @@ impl RestoreNeeds {
             Record::Session(one) if !one.continued => {
                 let group = GroupId::of(&one.client, self.groups);
                 self.needs.entry(group).or_default().clients.sessions += 1;
-                if !LaneId::is_dead(&one.client) {
+                if self.evicts || !LaneId::is_dead(&one.client) {
                     self.note_size(&one.client, one.size);
                 }
             }

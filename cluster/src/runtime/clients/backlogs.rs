@@ -8,9 +8,8 @@ use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_base::task::step_over;
 use flotte_cluster_base::tick;
-use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
-use flotte_cluster_steps::clients::backlogs::{Limits, is_crowd_largest};
-use flotte_cluster_steps::clients::whole_queues::WholeQueues;
+use flotte_cluster_state::group::{BacklogSum, QueueSizes};
+use flotte_cluster_steps::clients::cuts::Shortage;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ApplyQueueRules, GiveWay, Measure};
 use futures::FutureExt;
@@ -89,7 +88,16 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
         let mut wanted =
             if limits.is_exceeded(held) || has_stop && has_traffic(&node, &mut accepted) {
                 measure = limits.measure(held, measure);
-                cuts(&node, limits, measure, level)
+                let (held, sizes) = survey(&node, measure);
+                let groups = node.meta.read().placement().len();
+                Shortage {
+                    limits,
+                    held,
+                    measure,
+                    level,
+                    groups,
+                }
+                .cuts(sizes)
             } else {
                 BTreeMap::new()
             };
@@ -109,54 +117,6 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
             ask(&incarnation, &mut asked, group, what);
         }
     }
-}
-
-/// What each group must drop, and which of its queues must stop growing.
-fn cuts(
-    node: &Node,
-    limits: Limits,
-    measure: Measure,
-    level: FeatureLevel,
-) -> BTreeMap<GroupId, GiveWay> {
-    let (held, mut sizes) = survey(node, measure);
-    let for_crowd = is_crowd_largest(sizes.values());
-    if for_crowd {
-        sizes.values_mut().for_each(|one| *one = one.of_crowd());
-    }
-    let laned = WholeQueues::of(&sizes, node.meta.read().placement().len());
-    let of_laned = laned.sizes();
-    let all = || sizes.values().chain([&of_laned]);
-    let connected_bytes = match level >= FeatureLevel::FLOWING_QUEUES {
-        true => limits.connected_bytes(measure, all().map(|one| one.connected.queues).sum()),
-        false => 0,
-    };
-    let largest = all().map(|one| one.largest(connected_bytes));
-    let wanted = GiveWay {
-        connected_bytes,
-        for_crowd,
-        ..limits.give_way(
-            held,
-            largest.fold(Largest::default(), Largest::and),
-            measure,
-        )
-    };
-    let of_group = |(group, sizes): (&GroupId, &QueueSizes)| {
-        let (largest, lanes) = (
-            sizes.largest(connected_bytes),
-            laned.bounds(*group, &wanted),
-        );
-        // Small queues need no stop yet, so most groups hear nothing.
-        let is_near =
-            |bytes: &u64| !lanes.is_empty() || bytes / 2 < largest.yielding.max(largest.keeping);
-        let what = GiveWay {
-            trim_bytes: wanted.trim_bytes.filter(|bytes| *bytes < largest.yielding),
-            stop_bytes: wanted.stop_bytes.filter(is_near),
-            lanes,
-            ..wanted.clone()
-        };
-        (*group, what)
-    };
-    sizes.iter().map(of_group).collect()
 }
 
 /// Tells whether a local replica has got a message lately. `last` is the count of accepted copies, and when it last changed.

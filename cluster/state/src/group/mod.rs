@@ -35,10 +35,10 @@ pub use presence::PresenceEvents;
 pub use queue_rules::{QueueOwner, QueueRules};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::{
-    Absent, Backlog, BacklogSum, Captured, ChunkSum, Counts, Crowd, EndedBacklog, Expiry,
-    GOES_BACK, Growing, LaneSize, LaneView, Largest, MOVES, PageSize, PayloadDir, QueueSizes,
-    QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, WIDE_WINDOW_MIN, Watch,
-    parse as parse_filter, records_of, slot_of_publisher,
+    Absent, Backlog, BacklogSum, Broadcasts, Captured, ChunkSum, Counts, EndedBacklog, Expiry,
+    GOES_BACK, Growing, LaneSize, LaneView, Largest, Listing, MOVES, PageSize, PayloadDir,
+    QueueSizes, QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, WIDE_WINDOW_MIN,
+    Watch, parse as parse_filter, records_of, slot_of_publisher,
 };
 pub use state::{
     GroupState, NEVER_S, OrphanSearch, device_version, device_will_yields, index_of_version,

@@ -8,7 +8,7 @@
 //! The load is the use of memory or disk divided by its limit. A message may be in many queues, so the size of a queue does not
 //! tell what a cut frees. Each check therefore cuts the largest queue only by the excess in proportion, and the next one goes on.
 
-use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
+use flotte_cluster_state::group::{BacklogSum, Largest};
 use flotte_proto::{GiveWay, Measure};
 
 /// A cut aims this far below the limit, so that not every check needs one.
@@ -51,6 +51,20 @@ impl Limits {
         (limit as f64 * CONNECTED) as u64 / queues.max(1)
     }
 
+    /// The size up to which each of this many `queues` loses nothing.
+    fn small_bytes(self, measure: Measure, queues: u64) -> u64 {
+        let limit = self.resource(BacklogSum::default(), measure).1;
+        (limit as f64 * RESERVED) as u64 / queues.max(1)
+    }
+
+    /// Tells whether the disk keeps its limit if only these `parts` of the queues are cut or stopped. Parts that cannot shrink get the
+    /// same room beyond the limit as a queue.
+    pub fn is_kept_by(self, held: BacklogSum, parts: Largest) -> bool {
+        let may_keep = self.load(held, Measure::Whole) <= SPARE;
+        (parts.yielding >= parts.keeping || may_keep)
+            && parts.bytes() > self.small_bytes(Measure::Whole, parts.queues)
+    }
+
     /// How to compare queues: a shortage of memory must not cut a queue whose payloads are in files. If both limits are exceeded,
     /// they take turns, because a cut may free nothing of one of them.
     pub fn measure(self, held: BacklogSum, previous: Measure) -> Measure {
@@ -85,12 +99,11 @@ impl Limits {
     pub fn give_way(self, held: BacklogSum, largest: Largest, measure: Measure) -> GiveWay {
         let load = self.load(held, measure);
         let part = |bytes: u64, part: f64| (bytes as f64 * part) as u64;
-        let small = part(self.resource(held, measure).1, RESERVED) / largest.queues.max(1);
+        let small = self.small_bytes(measure, largest.queues);
         let (trim_bytes, stop_bytes) = if load <= NEAR {
             return GiveWay::default();
         } else if load <= 1.0 {
-            let bytes = largest.yielding.max(largest.keeping);
-            (None, part(bytes, (AIM / load).max(1.0)))
+            (None, part(largest.bytes(), (AIM / load).max(1.0)))
         } else if largest.yielding >= largest.keeping {
             let bytes = part(largest.yielding, AIM / load);
             (Some(bytes), bytes)
@@ -106,18 +119,6 @@ impl Limits {
             ..GiveWay::default()
         }
     }
-}
-
-/// Tells whether the queues with broadcasts on the disk lose first. They count as one queue: if they take more of the disk than all
-/// others, a cut of the largest single queue would empty that, and free almost nothing.
-pub fn is_crowd_largest<'a>(groups: impl Iterator<Item = &'a QueueSizes>) -> bool {
-    let (crowd, others) = groups.fold((0, 0), |(crowd, others), one| {
-        (
-            crowd + one.crowd.file_bytes,
-            others + one.crowd.other_file_bytes,
-        )
-    });
-    crowd > others
 }
 
 /// How many copies one of a node's `groups` may hold before its leader stops the longer queues. One small message may make very

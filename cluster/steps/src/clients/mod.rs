@@ -7,6 +7,7 @@ pub mod announcements;
 pub mod backlogs;
 pub mod budget;
 pub mod commands;
+pub mod cuts;
 pub mod detour;
 pub mod fitting;
 pub mod intake;
@@ -21,4 +22,4 @@ pub mod remote;
 pub mod spilling;
 #[cfg(test)]
 mod tests;
-pub mod whole_queues;
+mod whole_queues;

@@ -18,7 +18,8 @@ use super::state::ANSWER_WITHIN;
 use crate::context::Context;
 use crate::endpoints::changes::{invalid, obstacle, unconfirmed};
 use crate::problem::problem;
-use crate::queries::paging::{LIMIT, LIMIT_MAX, fitting};
+use crate::queries::ANSWER_BYTES_MAX;
+use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::{erased, queries};
 
 pub(crate) async fn list(
@@ -40,8 +41,7 @@ pub(crate) async fn list(
     let answers = queries::ask_all_within(&context.shared, &asked, ANSWER_WITHIN)
         .await
         .given;
-    let detail =
-        "the session group of the dead letters has no leader that answers: see `flotte ctl groups`";
+    let detail = "the session group of the dead letters has no leader that can read them: see `flotte ctl groups`";
     answers
         .into_iter()
         .find_map(|(_, page)| page)
@@ -61,6 +61,7 @@ pub(crate) async fn resend(
         AdvanceLane {
             claim_messages: u64::MAX,
             claim_bytes: u64::MAX,
+            resends: true,
             ..AdvanceLane::default()
         },
     )
@@ -135,20 +136,25 @@ impl queries::Query for FindDead {
             .ok()
             .filter(|lane| lane.is_led())?;
         let read = move || {
-            let copies = lane.page(self.from, self.limit + 1, u64::MAX);
-            // A read error stops the node.
-            let (items, _) = fitting(
-                copies
-                    .iter()
-                    .take(self.limit)
-                    .map_while(|copy| flotte_sink::dead_letter(copy.message.as_ref()?).ok()),
-            );
-            let next = copies
-                .get(items.len())
-                .map(|copy| copy.sequence.to_string());
-            Page::of_one_node(items, next)
+            let mut messages = lane.listing(self.from);
+            let (mut items, mut bytes) = (Vec::new(), 0);
+            while items.len() < self.limit && bytes < ANSWER_BYTES_MAX {
+                let Some((_, message)) = messages.next().transpose().ok()? else {
+                    break;
+                };
+                if !message.is_lost() {
+                    let letter = flotte_sink::dead_letter(&message).ok()?;
+                    bytes += serde_json::to_vec(&letter).ok()?.len();
+                    items.push(letter);
+                }
+            }
+            let next = messages.next().transpose().ok()?;
+            Some(Page::of_one_node(
+                items,
+                next.map(|(number, _)| number.to_string()),
+            ))
         };
-        erased::spawn_blocking(read).await.ok()
+        erased::spawn_blocking(read).await.ok()?
     }
 }
 

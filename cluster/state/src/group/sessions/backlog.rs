@@ -57,7 +57,7 @@ impl<'a> Backlog<'a> {
     /// Returns these figures for a queue that evictions reach.
     pub(super) fn evictable(self, queue: &Queue) -> Self {
         Self {
-            is_on_disk: queue.broadcast_bytes() == 0,
+            is_on_disk: queue.broadcasts_in_memory() == 0,
             ..self
         }
     }

@@ -32,6 +32,11 @@ pub struct Largest {
 }
 
 impl Largest {
+    /// The size of the largest queue of either kind.
+    pub fn bytes(self) -> u64 {
+        self.yielding.max(self.keeping)
+    }
+
     /// The largest among the queues of both.
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -60,17 +65,17 @@ pub struct QueueSizes {
     /// The lanes that count together with those in other groups. The other fields leave them out.
     pub lanes: Vec<LaneSize>,
     /// Only for [`Measure::Whole`].
-    pub crowd: Crowd,
+    pub broadcasts: Broadcasts,
 }
 
-/// The queues that have broadcasts on the disk, and may drop them. Each is small, but each holds its own copy of the same messages.
+/// The broadcasts that the queues of a group have on the disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Crowd {
+pub struct Broadcasts {
+    /// The largest parts of single queues.
     pub offline: Largest,
     pub connected: Largest,
-    /// What these queues have in files, and what all others have.
-    pub file_bytes: u64,
-    pub other_file_bytes: u64,
+    /// All parts together.
+    pub bytes: u64,
 }
 
 /// One lane of a shared queue or of a sink.
@@ -96,11 +101,11 @@ impl QueueSizes {
         }
     }
 
-    /// The sizes without the queues outside the crowd.
-    pub fn of_crowd(&self) -> Self {
+    /// The sizes if only the broadcasts on the disk count.
+    pub fn of_broadcasts(&self) -> Self {
         Self {
-            offline: self.crowd.offline,
-            connected: self.crowd.connected,
+            offline: self.broadcasts.offline,
+            connected: self.broadcasts.connected,
             ..Self::default()
         }
     }
@@ -116,19 +121,14 @@ impl QueueSizes {
     }
 }
 
-impl Crowd {
+impl Broadcasts {
     fn add(&mut self, one: &Candidate<'_>) {
-        let bytes = one.size(Measure::Whole);
-        let file_bytes = bytes.saturating_sub(one.queue.resident_size().bytes);
-        if !one.yields || !one.queue.is_of_crowd() {
-            self.other_file_bytes += file_bytes;
-            return;
-        }
-        self.file_bytes += file_bytes;
-        if one.is_connected {
-            self.connected.add(bytes, true);
-        } else {
-            self.offline.add(bytes, true);
+        let bytes = one.queue.broadcasts_on_disk();
+        self.bytes += bytes;
+        match (bytes, one.is_connected) {
+            (0, _) => {}
+            (_, true) => self.connected.add(bytes, one.yields),
+            (_, false) => self.offline.add(bytes, one.yields),
         }
     }
 }
@@ -150,7 +150,7 @@ pub(super) struct Candidate<'a> {
 impl Candidate<'_> {
     fn size(&self, measure: Measure) -> u64 {
         match measure {
-            Measure::Resident if self.is_evictable => self.queue.broadcast_bytes(),
+            Measure::Resident if self.is_evictable => self.queue.broadcasts_in_memory(),
             _ => self.queue.size(measure),
         }
     }
@@ -168,13 +168,15 @@ pub struct Ceiling {
     is_for_broadcast: bool,
     /// A stop for the disk limits the bytes of a queue. Before feature level 11, it limits its messages.
     limits_bytes: bool,
+    /// Not even the limits of the queue apply.
+    pub(super) is_lifted: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Bounds {
     whole_bytes: Option<u64>,
-    /// The same for a queue that has broadcasts on the disk.
-    crowd_bytes: Option<u64>,
+    /// The same for the broadcasts that a queue has on the disk.
+    broadcast_bytes: Option<u64>,
     resident_bytes: Option<u64>,
     copies: Option<u64>,
 }
@@ -210,6 +212,15 @@ impl Ceiling {
             }
         }
         self
+    }
+
+    /// The most that a queue may have of broadcasts on the disk.
+    pub(super) fn broadcasts_max(self, is_connected: impl FnOnce() -> bool) -> Option<u64> {
+        let (offline, connected) = (
+            self.offline.broadcast_bytes?,
+            self.connected.broadcast_bytes?,
+        );
+        Some(if is_connected() { connected } else { offline })
     }
 
     /// The limits for the next message, which has `bytes`. A queue that must not grow counts as full, so its overflow policy applies.
@@ -252,8 +263,7 @@ impl Ceiling {
 
 impl Bounds {
     fn stops_for_disk(self, queue: &Queue) -> bool {
-        let bytes = queue.size(Measure::Whole);
-        reaches(self.whole_bytes, bytes) || reaches(self.crowd_bytes, bytes) && queue.is_of_crowd()
+        reaches(self.whole_bytes, queue.size(Measure::Whole))
     }
 
     fn stops_for_memory(self, queue: &Queue, overflow: Overflow) -> bool {
@@ -268,6 +278,15 @@ impl Bounds {
     fn stops_broadcast(self, queue: &Queue) -> bool {
         let resident = queue.resident_size();
         reaches(self.resident_bytes, resident.bytes) || reaches(self.copies, resident.copies)
+    }
+}
+
+/// The size of a queue, as a cut counts it.
+fn size_for(asked: &GiveWay, one: &Candidate<'_>) -> u64 {
+    if asked.for_broadcasts {
+        one.queue.broadcasts_on_disk()
+    } else {
+        one.size(asked.measure())
     }
 }
 
@@ -362,7 +381,7 @@ impl Sessions {
                 ..
             } = one;
             if measure == Measure::Whole {
-                sizes.crowd.add(&one);
+                sizes.broadcasts.add(&one);
             }
             match one.lane_of.filter(|_| joins_lanes) {
                 Some(queue) => sizes.lanes.push(LaneSize {
@@ -387,11 +406,11 @@ impl Sessions {
             let is_over = copies_max > 0 && self.resident_copies() >= copies_max;
             Bounds {
                 whole_bytes: stops(Measure::Whole)
-                    .filter(|stop| !stop.for_crowd)
+                    .filter(|stop| !stop.for_broadcasts)
                     .map(bytes)
                     .min(),
-                crowd_bytes: stops(Measure::Whole)
-                    .filter(|stop| stop.for_crowd)
+                broadcast_bytes: stops(Measure::Whole)
+                    .filter(|stop| stop.for_broadcasts)
                     .map(bytes)
                     .min(),
                 resident_bytes: stops(Measure::Resident).map(bytes).min(),
@@ -412,6 +431,7 @@ impl Sessions {
             evicts: self.evicts(),
             is_for_broadcast: false,
             limits_bytes: self.level >= FeatureLevel::PACKS,
+            is_lifted: false,
         }
     }
 
@@ -435,7 +455,7 @@ impl Sessions {
             measure: asked.measure,
             connected_bytes: asked.connected_bytes,
             lanes: asked.lanes.clone(),
-            for_crowd: asked.for_crowd,
+            for_broadcasts: asked.for_broadcasts,
         }));
         if asked.trim_bytes.is_some() || asked.lanes.iter().any(|lane| lane.trim_bytes.is_some()) {
             step_over(self.queue_count(), || self.trim(&asked, now_ms));
@@ -463,13 +483,14 @@ impl Sessions {
                     };
                     self.sums.subtract(Sums::of(session));
                     let (end, queue) = (session.protected_end(), &mut session.queue);
-                    if evicts && cut.measure == Measure::Resident {
+                    if asked.for_broadcasts || evicts && cut.measure == Measure::Resident {
                         queue.trim_broadcasts(&mut cut, end, &mut self.counts);
                     } else {
                         queue.trim(&mut cut, end, &mut self.counts);
                     }
                     if self.level >= FeatureLevel::PACKS && cut.measure == Measure::Whole {
-                        credit = cut.bytes.saturating_sub(queue.size(Measure::Whole));
+                        let left = size_for(asked, &session.candidate(evicts));
+                        credit = cut.bytes.saturating_sub(left);
                     }
                     self.paging.note(slot, session);
                     self.sums.add(Sums::of(session));
@@ -488,9 +509,8 @@ impl Sessions {
             let after = lane.map_or(asked.trim_bytes.map(|bytes| bytes.max(spared)), |lane| {
                 lane.trim_bytes
             })?;
-            let before = one.size(asked.measure());
-            let is_meant = || !asked.for_crowd || one.queue.is_of_crowd();
-            (one.yields && before > after && is_meant()).then_some((Reverse(before), after))
+            let before = size_for(asked, &one);
+            (one.yields && before > after).then_some((Reverse(before), after))
         };
         let mut found = Vec::new();
         for (slot, one) in self.all.busy() {
@@ -567,19 +587,25 @@ impl Session {
         self.is_connected || LaneId::fits(&self.client)
     }
 
+    /// Tells whether its next message will probably stay for long.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.is_connected || self.queue.len() > self.limits.window
+    }
+
     pub(super) fn protected_end(&self) -> u64 {
         self.queue.protected_end(&self.limits, self.is_connected)
     }
 
     fn candidate(&self, evicts: bool) -> Candidate<'_> {
-        let drops_old = self.limits.overflow() == Overflow::DropOld;
-        let is_lane = LaneId::fits(&self.client) && !LaneId::is_dead(&self.client);
+        let is_dead = LaneId::is_dead(&self.client);
+        let drops_old = self.limits.overflow() == Overflow::DropOld && !(is_dead && evicts);
+        let is_lane = LaneId::fits(&self.client) && !is_dead;
         let lane_of = is_lane.then(|| self.client.rsplitn(2, |byte| *byte == b'/').last());
         Candidate {
             name: &self.client,
             lane_of: lane_of.flatten(),
             queue: &self.queue,
-            is_evictable: evicts && !LaneId::is_dead(&self.client),
+            is_evictable: evicts,
             yields: drops_old && self.queue.can_drop_from(self.protected_end()),
             is_connected: self.has_reader(),
         }

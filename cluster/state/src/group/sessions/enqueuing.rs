@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::ceiling::Ceiling;
 use super::counts::Dropped;
-use super::queue::{QueueEntry, Stage};
+use super::queue::{QueueEntry, Stage, is_broadcast};
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -104,9 +104,10 @@ impl Sessions {
         let mut ceiling = self.ceiling(now_ms);
         // All queues share one stored message.
         let mut stored = None;
-        let mut stored = |files: &mut PayloadFiles| {
-            let stored =
-                stored.get_or_insert_with(|| Arc::new(Stored::with_files(message, now_ms, files)));
+        let mut stored = |files: &mut PayloadFiles, is_broadcast| {
+            let stored = stored.get_or_insert_with(|| {
+                Arc::new(Stored::with_files(message, now_ms, files).broadcast_if(is_broadcast))
+            });
             Some(Arc::clone(stored))
         };
         match to {
@@ -116,7 +117,7 @@ impl Sessions {
                     _ => None,
                 };
                 let copy = QueueEntry {
-                    message: stored(&mut self.files),
+                    message: stored(&mut self.files, false),
                     qos: message.qos.min(2) as u8,
                     retain: message.retain,
                     stage: Stage::Waiting,
@@ -132,6 +133,7 @@ impl Sessions {
                 let matches = self.matches(topic, publisher);
                 ceiling = ceiling.for_holders(matches.len());
                 step_over(matches.len(), || {
+                    let is_broadcast = self.makes_broadcast(&matches);
                     for matched in matches {
                         if self.level < FeatureLevel::EQUAL_CEILING {
                             ceiling = self.ceiling(now_ms);
@@ -145,7 +147,7 @@ impl Sessions {
                             continue;
                         }
                         let copy = QueueEntry {
-                            message: stored(&mut self.files),
+                            message: stored(&mut self.files, is_broadcast),
                             qos,
                             // [MQTT-3.3.1-12], [MQTT-3.3.1-13]
                             retain: message.retain && matched.retain_as_published,
@@ -159,6 +161,15 @@ impl Sessions {
             }
         }
         result
+    }
+
+    /// Sessions that keep up do not count: the message is soon gone from their queues.
+    fn makes_broadcast(&self, matches: &[Match]) -> bool {
+        let sessions = matches.iter().filter_map(|one| self.all.get(one.session));
+        let behind = (1..).zip(sessions.filter(|one| one.has_backlog()));
+        self.level >= FeatureLevel::PACKS
+            && is_broadcast(matches.len() as u64)
+            && behind.map(|(count, _)| count).any(is_broadcast)
     }
 
     /// Tells whether a connected session gets a QoS 0 copy from its queue, and has room. That holds for the `owner` of a device
@@ -212,7 +223,17 @@ impl Sessions {
         let mut limits = ceiling.narrow(session.limits, &session.queue, bytes, || {
             session.has_reader()
         });
-        if copy.is_assigned {
+        if let Some(bytes_max) = ceiling.broadcasts_max(|| session.has_reader())
+            && copy.message.as_ref().is_some_and(|one| one.is_broadcast())
+        {
+            let (end, queue) = (session.protected_end(), &mut session.queue);
+            if limits.overflow() == Overflow::DropOld {
+                queue.replace_broadcasts(bytes_max, end, now_ms, &mut self.counts);
+            } else if queue.broadcasts_on_disk() >= bytes_max {
+                limits.messages = limits.messages.min(queue.counted().copies.max(1) as u32);
+            }
+        }
+        if copy.is_assigned || ceiling.is_lifted {
             (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);
         }
         let is_in = session.queue.push(

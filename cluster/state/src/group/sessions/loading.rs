@@ -149,12 +149,9 @@ fn stored(
         slot: message.slot * u32::from(has_flags),
         ordered: message.ordered && has_flags,
     };
-    Arc::new(Stored::expiring(
-        &publication,
-        message.expires_at_ms,
-        message.since_ms.min(now_ms),
-        files,
-    ))
+    let since_ms = message.since_ms.min(now_ms);
+    let stored = Stored::expiring(&publication, message.expires_at_ms, since_ms, files);
+    Arc::new(stored.broadcast_if(message.is_broadcast && level >= FeatureLevel::PACKS))
 }
 
 fn entry_of(record: &BackupCopy, message: Option<&Arc<Stored>>, level: FeatureLevel) -> QueueEntry {

@@ -30,6 +30,8 @@ const RECORD_BYTES: u64 = 32;
 const SHARED: u8 = 1;
 /// The message comes from a chunk, so only one queue holds it.
 const LOADED: u8 = 2;
+/// Several queues with a backlog have got the message at once. This mark never changes.
+const BROADCAST: u8 = 4;
 /// No valid message has these properties.
 const LOST: &[u8] = &[0xFF];
 
@@ -49,7 +51,7 @@ pub struct Stored {
     flags: Flags,
     /// How many queues hold the message. Snapshots and senders may keep it alive for longer, so the `Arc` cannot tell.
     holders: AtomicU32,
-    /// [`SHARED`], [`LOADED`] or 0.
+    /// [`SHARED`] or [`LOADED`], and [`BROADCAST`].
     mark: AtomicU8,
     /// The expiry in state time, or 0 for never.
     expires_at_ms: u64,
@@ -87,7 +89,7 @@ impl StoredBytes {
     /// Notes that one more queue holds a message.
     pub(super) fn hold(&mut self, message: &Stored) {
         if message.holders.fetch_add(1, Ordering::Relaxed) > 0 {
-            return message.mark.store(SHARED, Ordering::Relaxed);
+            return message.set_mark(SHARED);
         }
         self.add(message);
     }
@@ -263,6 +265,7 @@ impl Stored {
             was_retained: self.retain_index != 0,
             slot: self.slot(),
             ordered: self.is_ordered(),
+            is_broadcast: self.is_broadcast(),
             ..BackupMessage::default()
         };
         (head, self.payload_bytes())
@@ -391,20 +394,37 @@ impl Stored {
     }
 
     pub(super) fn is_shared(&self) -> bool {
-        self.mark.load(Ordering::Relaxed) == SHARED
+        self.has_mark(SHARED)
     }
 
     /// Marks a message that comes from a chunk.
     pub(super) fn loaded(self) -> Self {
-        Self {
-            mark: LOADED.into(),
-            ..self
-        }
+        self.set_mark(LOADED);
+        self
+    }
+
+    /// Unlike [`Stored::holders`], it stays the same in a chunk, in a snapshot and in a backup.
+    pub(super) fn is_broadcast(&self) -> bool {
+        self.has_mark(BROADCAST)
+    }
+
+    pub(super) fn broadcast_if(mut self, is_broadcast: bool) -> Self {
+        *self.mark.get_mut() |= BROADCAST * u8::from(is_broadcast);
+        self
+    }
+
+    fn has_mark(&self, mark: u8) -> bool {
+        self.mark.load(Ordering::Relaxed) & mark != 0
+    }
+
+    fn set_mark(&self, mark: u8) {
+        let kept = self.mark.load(Ordering::Relaxed) & BROADCAST;
+        self.mark.store(kept | mark, Ordering::Relaxed);
     }
 
     /// See [`ChunkSum::exempt_bytes`].
     fn exempt_bytes(&self) -> u64 {
-        if self.mark.load(Ordering::Relaxed) != LOADED {
+        if !self.has_mark(LOADED) {
             return 0;
         }
         self.disk_bytes() + BacklogSum::COPY_DISK_BYTES

@@ -91,6 +91,7 @@ impl Written {
             message: Some(publication),
             expires_at_ms: message.expires_at_ms(),
             since_ms: message.since_ms(),
+            is_broadcast: message.is_broadcast(),
             payload_bytes: apart.len() as u64,
         }))?;
         cut(apart).try_for_each(|part| put(group_record::Record::PayloadPart(part)))?;
@@ -290,7 +291,8 @@ impl Sessions {
             record.expires_at_ms,
             record.since_ms,
             &mut self.files,
-        );
+        )
+        .broadcast_if(record.is_broadcast);
         read.messages.insert(record.number, Arc::new(stored));
         Ok(())
     }

@@ -2,18 +2,21 @@
 
 use std::sync::Arc;
 
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_sinks::LaneId;
 use flotte_proto::{AdvanceLane, Fate, Publication, QueueLimits, SinkCopies};
 
 use super::loading::UNLIMITED;
-use super::queue::{QueueEntry, Stage};
-use super::{Enqueued, PageSize, QueuedCopy, SessionNo, Sessions, Stored, Sums};
+use super::queue::{Listing, QueueEntry, Stage};
+use super::{Enqueued, PageSize, QueuedCopy, Session, SessionNo, Sessions, Stored, Sums};
 
 /// A lane at one moment. Its copies have the numbers from `first` to before `end`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LaneView {
     pub first: u64,
     pub claimed_end: u64,
+    /// A claim ends here. Dead letters can be claimed only as far as an operator has resent them.
+    pub claimable_end: u64,
     pub end: u64,
     pub bytes: u64,
     pub overflowed: u64,
@@ -34,6 +37,7 @@ impl Sessions {
         Some(LaneView {
             first: queue.first(),
             claimed_end: queue.sent_end(),
+            claimable_end: session.claimable_end(),
             end: queue.end(),
             bytes: queue.bytes(),
             overflowed: queue.overflowed(),
@@ -58,6 +62,10 @@ impl Sessions {
             },
             size,
         ))
+    }
+
+    pub(in crate::group) fn lane_listing(&self, number: SessionNo, from: u64) -> Option<Listing> {
+        Some(self.get(number)?.queue.listing(from))
     }
 
     /// Adds a stamped copy to each lane.
@@ -85,9 +93,6 @@ impl Sessions {
             };
             let mut ceiling = ceiling.for_lane(&session.client, &self.stops, now_ms);
             let is_dead = LaneId::is_dead(&session.client);
-            if is_dead {
-                ceiling = ceiling.without_evictions();
-            }
             // A dead letter without room stays in its first lane. So it must not count as dropped.
             let is_full = || {
                 let (queue, bytes) = (&session.queue, stored.held_bytes());
@@ -100,13 +105,15 @@ impl Sessions {
                 result.is_refused = true;
                 continue;
             }
+            ceiling.is_lifted = is_dead;
             result.updates.push(Arc::clone(&session.client));
             let copy = QueueEntry {
                 message: Some(Arc::clone(&stored)),
                 qos: 1,
                 retain: message.retain,
                 stage: Stage::Waiting,
-                is_assigned: is_dead,
+                // No chunk takes an assigned copy.
+                is_assigned: is_dead && self.level < FeatureLevel::PACKS,
                 ..QueueEntry::with_ids(&[])
             };
             self.push(number.0, copy, ceiling, now_ms, &mut result);
@@ -134,8 +141,17 @@ impl Sessions {
                 delivered += (queue.first() - before) * u64::from(run.fate() == Fate::Delivered);
             }
         }
+        if command.resends && self.level >= FeatureLevel::PACKS {
+            queue.offered_end = queue.end();
+        }
+        let claimable_end = if self.level >= FeatureLevel::PACKS {
+            session.claimable_end()
+        } else {
+            u64::MAX
+        };
+        let queue = &mut session.queue;
         let (mut end, mut bytes) = (queue.first(), 0);
-        while end < queue.head_end()
+        while end < queue.head_end().min(claimable_end)
             && end - queue.first() < command.claim_messages
             && bytes < command.claim_bytes
         {
@@ -143,16 +159,20 @@ impl Sessions {
         }
         queue.note_sent(end);
         if command.discards {
-            queue.note_sent(queue.end());
-            queue.settle(
-                queue.first(),
-                queue.len(),
-                Fate::Undeliverable,
-                &mut self.counts,
-            );
+            queue.discard(&mut self.counts);
         }
         self.sums.add(Sums::of(session));
         self.paging.note(number.0, session);
         delivered
+    }
+}
+
+impl Session {
+    fn claimable_end(&self) -> u64 {
+        if LaneId::is_dead(&self.client) {
+            self.queue.fixed_end()
+        } else {
+            self.queue.end()
+        }
     }
 }

@@ -6,7 +6,7 @@ use flotte_proto::{AdvanceLane, BackupSession, EnqueueReply, Publication, Purge,
 use smallvec::SmallVec;
 
 use super::{Effects, GroupState, NEVER_S};
-use crate::group::sessions::{LaneView, PageSize, QueuedCopy, SessionNo};
+use crate::group::sessions::{LaneView, Listing, PageSize, QueuedCopy, SessionNo};
 
 impl GroupState {
     /// A lane that does not exist looks empty.
@@ -24,6 +24,13 @@ impl GroupState {
     pub fn sink_page(&self, lane: &[u8], from: u64, size: PageSize) -> Vec<QueuedCopy> {
         self.client(lane)
             .and_then(|client| self.sessions.lane_page(client.session?, from, size))
+            .unwrap_or_default()
+    }
+
+    /// The messages of a lane from a number on, also those on the disk.
+    pub fn sink_listing(&self, lane: &[u8], from: u64) -> Listing {
+        self.client(lane)
+            .and_then(|client| self.sessions.lane_listing(client.session?, from))
             .unwrap_or_default()
     }
 

@@ -138,8 +138,8 @@ impl Session {
         } else {
             (protected_end, reserve)
         };
-        // Operators may list any dead letter.
-        if LaneId::is_dead(&self.client) {
+        // Older versions list and resend only the dead letters in the head.
+        if LaneId::is_dead(&self.client) && rule.packs.is_none() {
             protected_end = u64::MAX;
         }
         // A connection remembers sequence numbers, so they change only if room is needed.

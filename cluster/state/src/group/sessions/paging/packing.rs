@@ -381,7 +381,6 @@ impl OpenPack {
             offset: self.data.len() as u32,
             bytes: data.len() as u32,
             hash: XxHash3_64::oneshot(data),
-            is_broadcast: stretch.is_broadcast,
             ..ChunkPlace::default()
         };
         self.data.extend_from_slice(data);

@@ -59,6 +59,7 @@ impl Chunk {
             ChunkSummary::default(),
             Vec::new(),
         );
+        summary.is_broadcast = true;
         for copy in copies {
             let stored = copy
                 .message
@@ -74,6 +75,7 @@ impl Chunk {
             }
             summary.copies += 1;
             summary.bytes += stored.held_bytes();
+            summary.is_broadcast &= stored.is_broadcast();
             summary.has_retained |= message.retain_index != 0;
             for part in [&message.topic, &message.properties, &message.payload] {
                 summary.digest =
@@ -90,6 +92,7 @@ impl Chunk {
                 retain: copy.retain,
                 subscription_ids: copy.ids().to_vec(),
                 refusers: refusers.next().unwrap_or_default(),
+                is_broadcast: stored.is_broadcast(),
             };
             record.encode_length_delimited(&mut data)?;
         }
@@ -199,6 +202,11 @@ impl Chunk {
         }
     }
 
+    /// Its bytes if it has only broadcasts, or else 0.
+    pub(super) fn broadcast_bytes(&self) -> u64 {
+        self.summary.bytes * u64::from(self.summary.is_broadcast)
+    }
+
     /// The size of the first `count` bands.
     pub(super) fn bands_size(&self, count: usize) -> Size {
         let bands = self.summary.bands.iter().take(count);
@@ -265,7 +273,7 @@ pub(super) fn entry_of(copy: ChunkCopy, files: &mut PayloadFiles) -> QueueEntry 
         files,
     );
     QueueEntry {
-        message: Some(Arc::new(stored.loaded())),
+        message: Some(Arc::new(stored.broadcast_if(copy.is_broadcast).loaded())),
         qos: copy.qos.min(2) as u8,
         retain: copy.retain,
         stage: Stage::Waiting,

@@ -1,7 +1,7 @@
 //! Which copies a queue takes and drops, by its limits and by their expiry.
 
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_proto::{Measure, Overflow, QueueLimits};
+use flotte_proto::{Fate, Measure, Overflow, QueueLimits};
 
 use super::offered::Position;
 use super::{HEAD_COPIES, HOLDERS_MAX, Queue, QueueEntry, Size, TAIL_BYTES};
@@ -15,8 +15,6 @@ const EXPIRY_PAUSE_MS: u64 = 1_000;
 const EXPIRY_SLACK_MS: u64 = 5;
 /// The delay stops there. Otherwise it would outrun the time in a queue that grows quickly, and no scan would come.
 const EXPIRY_SLACK_MAX_MS: u64 = 60_000;
-/// A backlog is long if it has this many times the copies that it holds in memory.
-const LONG_FACTOR: u64 = 16;
 
 impl Queue {
     /// Adds a copy. The limits may drop this copy or older copies. Returns `true` if the copy was added.
@@ -141,19 +139,21 @@ impl Queue {
         counts: &mut Counts,
         is_wanted: impl FnMut(&Self) -> bool,
     ) {
-        self.drop_from(self.first_free(protected_end), counts, is_wanted);
+        self.drop_from(self.first_free(protected_end), |_| true, counts, is_wanted);
     }
 
-    fn drop_from(
+    /// Drops the copies of one run that `may_drop` selects, while `is_wanted` says so.
+    pub(super) fn drop_from(
         &mut self,
         Position { run, place }: Position,
+        may_drop: fn(&QueueEntry) -> bool,
         counts: &mut Counts,
         mut is_wanted: impl FnMut(&Self) -> bool,
     ) {
         let (mut at, mut end) = (place, place);
         while end < self.run(run).len() && is_wanted(self) {
             let copy = self.run(run)[end].clone();
-            if copy.is_assigned {
+            if copy.is_assigned || !may_drop(&copy) {
                 self.run_mut(run)[at] = copy;
                 at += 1;
             } else {
@@ -201,28 +201,6 @@ impl Queue {
                 self.drop_chunk(number, counts);
             } else if !self.drop_chunk_beyond(limit, counts) {
                 return;
-            }
-        }
-    }
-
-    /// Like [`Queue::trim`], for broadcasts that fill the memory although evictions run. The chunks before them go too, so that the
-    /// newest messages stay. But a long backlog stays, because dropping it would free no memory.
-    pub fn trim_broadcasts(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
-        self.drop_expired(cut.now_ms, protected_end, counts);
-        let mut from = self.first_free(protected_end);
-        let is_long = u64::from(self.undone) > LONG_FACTOR * self.resident_size().copies;
-        let is_wanted =
-            |queue: &Self, cut: &Cut| queue.resident_bytes > cut.bytes && cut.copies_left > 0;
-        while is_wanted(self, cut) {
-            self.drop_from(from, counts, |queue| {
-                let takes = is_wanted(queue, cut);
-                cut.copies_left -= usize::from(takes);
-                takes
-            });
-            match self.segment(from.run).filter(|_| is_wanted(self, cut)) {
-                Some(_) if !is_long => self.drop_chunk(from.run, counts),
-                Some(_) => (from.run, from.place) = (from.run + 1, 0),
-                None => return,
             }
         }
     }
@@ -283,10 +261,25 @@ impl Queue {
         is_beyond
     }
 
-    fn drop_chunk(&mut self, number: usize, counts: &mut Counts) {
+    pub(super) fn drop_chunk(&mut self, number: usize, counts: &mut Counts) {
         let copies = self.remove_chunk(number, counts);
         counts.drop(Dropped::QueueFull, copies);
         self.overflowed = self.overflowed.saturating_add(copies);
+    }
+
+    /// Drops all copies as undeliverable. Their sequence numbers are not used again.
+    pub fn discard(&mut self, counts: &mut Counts) {
+        loop {
+            self.note_sent(self.head_end());
+            let count = self.copies.len() as u32;
+            self.settle(self.first, count, Fate::Undeliverable, counts);
+            if !self.has_chunks() {
+                return;
+            }
+            let copies = self.remove_chunk(0, counts);
+            counts.drop(Dropped::Undeliverable, copies);
+            self.first += copies;
+        }
     }
 
     /// Tells whether an expiry scan is due even though the queue is not full.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_proto::{ChunkSummary, PackRule, SpillRule};
 
+use super::broadcasts::Mix;
 use super::chunk::PACKED_MEMORY_BYTES;
 use super::paging::Cost;
-use super::{Chunk, Demand, Queue, QueueEntry, Size, bytes_of, fits_chunk};
+use super::{Chunk, Demand, Queue, Size, bytes_of, fits_chunk};
 use crate::group::sessions::{BacklogSum, Counts};
 
 /// A cut drops a packed chunk whole. So one holds at most this part of its queue, or [`COPIES_MIN`].
@@ -19,8 +20,6 @@ const COPIES_MIN: u64 = 64;
 const SMALL_PART: u64 = 8;
 /// The most chunks that one join reads.
 const JOINED_MAX: usize = 16;
-/// So many copies of a run, or chunks of a queue, tell whether it holds broadcasts.
-const SAMPLES: usize = 8;
 
 /// Places in one run of a queue, which become one chunk.
 #[derive(Debug, Clone)]
@@ -31,11 +30,6 @@ pub struct Stretch {
     pub freed_bytes: u64,
     /// The chunk would count more against the disk limit than they do.
     pub is_broadcast: bool,
-}
-
-/// Tells whether chunks could take more of the disk limit than a message that this many queues share.
-pub fn is_broadcast(holders: u64) -> bool {
-    holders > 2
 }
 
 impl Queue {
@@ -59,19 +53,6 @@ impl Queue {
             copies: self.copies.len() as u64 + behind,
             bytes: self.resident_bytes,
         }
-    }
-
-    /// Tells whether a queue that gets broadcasts begins with packs, and not with a long backlog of its own. A chunk that is packed
-    /// anew no longer counts as a broadcast. So the newest copies decide, in the last chunks or in memory.
-    pub fn is_of_crowd(&self) -> bool {
-        let places = || {
-            self.segments()
-                .map(|one| Some(one.chunk.packed.as_ref()?.place))
-        };
-        let mut last = places().rev().take(SAMPLES).flatten();
-        self.has_chunks()
-            && places().take(SAMPLES).all(|place| place.is_some())
-            && (last.any(|place| place.is_broadcast) || self.broadcast_bytes() > 0)
     }
 
     /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.
@@ -102,7 +83,8 @@ impl Queue {
                     count => count,
                 };
                 let next = copies.iter_from(start).take(count);
-                for copy in next.take_while(|copy| fits_chunk(copy)) {
+                let mut mix = Mix::default();
+                for copy in next.take_while(|copy| fits_chunk(copy) && mix.admits(copy)) {
                     copy.message.iter().for_each(|message| cost.add(message));
                     size = size + Size::one(bytes_of(copy));
                     if size.reaches(limit) {
@@ -187,26 +169,6 @@ impl Queue {
         self.segments()
             .position(|one| Arc::ptr_eq(&one.chunk, chunk))
     }
-
-    /// The memory of a queue that holds many broadcasts, or else 0. Only those can be too large for the disk. It takes samples.
-    pub fn broadcast_bytes(&self) -> u64 {
-        let runs = (0..=self.tail_number()).map(|number| self.run(number));
-        let broadcasts = runs.filter(|run| !run.is_empty()).map(|run| {
-            let step = run.len().div_ceil(SAMPLES);
-            // The offset varies, because clients may publish in a pattern.
-            let places = (0..SAMPLES).map(|number| number * step + number % step);
-            let samples = places.filter_map(|place| run.get(place));
-            samples.filter(|copy| is_of_broadcast(copy)).count() * step
-        });
-        let has_many = 4 * broadcasts.sum::<usize>() as u64 >= self.resident_size().copies;
-        self.resident_bytes * u64::from(has_many)
-    }
-}
-
-fn is_of_broadcast(copy: &QueueEntry) -> bool {
-    copy.message
-        .as_ref()
-        .is_some_and(|message| is_broadcast(message.holders()))
 }
 
 /// The summary of the chunk must take at most half of the memory that it frees, and the disk must have room for a broadcast.

@@ -5,6 +5,7 @@
 //! This covers copies within `window_end` of the first while the client is connected, and copies possibly sent on past connections.
 //! Such a copy may still go into a chunk: see `offered`.
 
+mod broadcasts;
 mod chunk;
 mod cold;
 mod dropping;
@@ -12,17 +13,20 @@ mod eviction;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod jobs;
+mod listing;
 mod loads;
 mod offered;
 mod paging;
 mod parked;
 mod size;
 
+pub(super) use broadcasts::is_broadcast;
 pub(super) use chunk::{Chunk, LiveBytes, Packed};
 use cold::Cold;
 pub(super) use cold::Segment;
-pub(super) use eviction::{Stretch, is_broadcast};
+pub(super) use eviction::Stretch;
 use flotte_proto::{Fate, Measure, QueueLimits};
+pub use listing::Listing;
 pub(super) use loads::Room;
 pub(super) use paging::{Demand, HOLDERS_MAX, Step, fits_chunk};
 use parked::Parked;
@@ -61,6 +65,7 @@ pub(super) struct Queue {
     /// Copies below this sequence number may have been sent on previous connections.
     sent_end: u64,
     /// The present connection may have sent the copies below this sequence number. Only an eviction sets it.
+    /// For dead letters, it is the end of those that an operator has resent.
     pub offered_end: u64,
     /// The number of unsettled copies.
     undone: u32,

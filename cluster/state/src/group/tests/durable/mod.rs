@@ -1,6 +1,7 @@
 //! Tests of durable sessions, from CONNECT to their end.
 
 mod backup;
+mod broadcasts;
 mod ceiling;
 mod chunks;
 mod devices;

@@ -321,36 +321,12 @@ fn broadcasts_go_to_the_disk_last_and_a_cut_for_memory_leaves_the_newest() {
         .spare_percent = 0;
     (200..260).for_each(|number| rig.command(None, number, None));
     rig.cut(Measure::Resident, 5_000);
-    let kept = CLIENTS.map(|client| rig.queued(client));
-    let is_newest = |one: &&Vec<u32>| {
-        one.iter()
-            .copied()
-            .filter(|number| *number >= 20)
-            .eq(239..260)
-    };
-    assert!(kept.iter().filter(is_newest).count() >= 4, "{kept:?}");
-}
-
-#[test]
-fn a_cut_and_a_stop_for_a_crowd_spare_a_larger_queue() {
-    let mut rig = short_of_memory(PACKS).fleet();
-    (0..200).for_each(|number| rig.command(None, number, None));
-    let mut rig = rig.away(&["backend"], roomy());
-    (0..300).for_each(|number| rig.command(Some("backend"), number, None));
-    let sizes = rig.state.sessions().sizes(Measure::Whole);
-    let crowd = sizes.of_crowd().largest(0);
-    assert!(sizes.crowd.file_bytes > sizes.crowd.other_file_bytes);
-    assert!(crowd.queues == 6 && crowd.yielding < sizes.largest(0).yielding);
-    let asked = flotte_proto::GiveWay {
-        trim_bytes: Some(crowd.yielding / 2),
-        stop_bytes: Some(crowd.yielding / 2),
-        for_crowd: true,
-        ..Default::default()
-    };
-    rig.run(A, Command::GiveWay(asked));
-    rig.command(Some("backend"), 300, None);
-    assert!(rig.queued("backend").into_iter().eq(0..=300));
-    assert!(CLIENTS.iter().all(|client| rig.queued(client).len() < 200));
+    for kept in CLIENTS.map(|client| rig.queued(client)) {
+        // Some old broadcasts share a chunk with the first messages.
+        let old = kept.len() as u32 - 21;
+        assert!((20..70).contains(&old), "{kept:?}");
+        assert!(kept.into_iter().eq((0..old).chain(239..260)));
+    }
 }
 
 #[test]

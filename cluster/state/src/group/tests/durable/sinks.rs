@@ -1,5 +1,7 @@
 //! The lanes of sinks, under pumps that race each other.
 
+use std::ops::Range;
+
 use flotte_proto::{AdvanceLane, GiveWay, Measure, OutboxKey, SinkCopies};
 use proptest::prelude::*;
 
@@ -8,6 +10,7 @@ use super::*;
 use crate::group::PageSize;
 
 const LANE: &str = "$sink/s/0000000000000001/0";
+const DEAD: &str = "$sink/s/0000000000000001/dead";
 
 fn for_lane(payload: u8) -> Enqueue {
     let mut enqueue = message("");
@@ -80,33 +83,97 @@ fn a_shortage_spares_a_lane_like_a_connected_client() {
     }
 }
 
-#[test]
-fn dead_letters_count_as_memory_that_no_eviction_frees() {
-    const DEAD: &str = "$sink/s/0000000000000001/dead";
+/// A group with little memory, and dead letters with these payloads.
+fn with_dead_letters(payloads: Range<u8>) -> Rig {
     let mut rig = short_of_memory(PACKS);
-    let create = AdvanceLane {
+    advance_dead(&mut rig, AdvanceLane::default());
+    payloads.for_each(|payload| assert!(bury(&mut rig, payload)));
+    rig
+}
+
+fn bury(rig: &mut Rig, payload: u8) -> bool {
+    let mut letter = for_lane(payload);
+    letter.sinks.as_mut().unwrap().lanes = vec![DEAD.into()];
+    !rig.enqueue(letter).0.refused
+}
+
+fn advance_dead(rig: &mut Rig, command: AdvanceLane) {
+    let command = AdvanceLane {
         lane: DEAD.into(),
-        limits: Some(LIMITS),
+        limits: Some(chunks::limits(u32::MAX, Overflow::Refuse)),
+        claim_bytes: u64::MAX,
+        ..command
+    };
+    rig.run(A, Command::AdvanceLane(command));
+}
+
+/// The sequence number and the payload of each dead letter.
+fn listed(rig: &Rig, from: u64) -> Vec<(u64, u8)> {
+    let letters = rig
+        .state
+        .sink_listing(DEAD.as_bytes(), from)
+        .map(Result::unwrap);
+    Vec::from_iter(letters.map(|(number, one)| (number, one.publication().unwrap().payload[0])))
+}
+
+#[test]
+fn dead_letters_go_to_the_disk_and_are_listed_from_any_place() {
+    let mut rig = with_dead_letters(0..200);
+    assert!(rig.state.backlog().resident_bytes <= PACKS.resident_bytes);
+    rig.cut(Measure::Resident, 1);
+    assert!(bury(&mut rig, 200));
+    for from in 0..=201 {
+        let wanted = Vec::from_iter((from..=200).map(|payload| (payload.into(), payload)));
+        assert_eq!(listed(&rig, from.into()), wanted);
+    }
+    rig.cut(Measure::Whole, 1);
+    assert!(!bury(&mut rig, 201));
+    assert_eq!(rig.depth(DEAD), Some(201));
+}
+
+#[test]
+fn a_resend_takes_the_dead_letters_on_the_disk_but_no_later_ones() {
+    let mut rig = with_dead_letters(0..200);
+    let resend = AdvanceLane {
+        resends: true,
         ..AdvanceLane::default()
     };
-    rig.run(A, Command::AdvanceLane(create));
-    let is_refused = |rig: &mut Rig| {
-        let mut letter = for_lane(0);
-        letter.sinks.as_mut().unwrap().lanes = vec![DEAD.into()];
-        rig.enqueue(letter).0.refused
+    advance_dead(&mut rig, resend);
+    let mut sent = Vec::new();
+    for later in 200..250 {
+        assert!(bury(&mut rig, later));
+        let view = rig.state.sink_lane(DEAD.as_bytes(), 0);
+        let size = PageSize::new((view.claimed_end - view.first) as usize, u64::MAX);
+        let mut next = AdvanceLane {
+            claim_messages: 20,
+            ..AdvanceLane::default()
+        };
+        for copy in rig.state.sink_page(DEAD.as_bytes(), 0, size) {
+            SettledRun::append(&mut next.settled, copy.sequence, Fate::Delivered);
+            sent.push(copy.message.unwrap().publication().unwrap().payload[0]);
+        }
+        advance_dead(&mut rig, next);
+    }
+    assert_eq!(sent, Vec::from_iter(0..200));
+    assert!(
+        listed(&rig, 0)
+            .iter()
+            .map(|(_, payload)| *payload)
+            .eq(200..250)
+    );
+}
+
+#[test]
+fn dropped_dead_letters_leave_no_chunk_and_keep_their_numbers() {
+    let mut rig = with_dead_letters(0..200);
+    let discard = AdvanceLane {
+        discards: true,
+        ..AdvanceLane::default()
     };
-    assert!(!is_refused(&mut rig) && !is_refused(&mut rig));
-    let largest = rig.state.sessions().sizes(Measure::Resident).largest(0);
-    let bytes = largest.keeping.max(largest.yielding);
-    assert!(bytes > 0);
-    let stop = GiveWay {
-        stop_bytes: Some(bytes),
-        measure: Measure::Resident.into(),
-        ..GiveWay::default()
-    };
-    rig.run(A, Command::GiveWay(stop));
-    assert!(is_refused(&mut rig));
-    assert_eq!(rig.depth(DEAD), Some(2));
+    advance_dead(&mut rig, discard);
+    assert_eq!(rig.state.backlog().disk_bytes, 0);
+    assert!(bury(&mut rig, 7));
+    assert_eq!(listed(&rig, 0), [(200, 7)]);
 }
 
 proptest! {

@@ -1,0 +1,151 @@
+//! A shortage that broadcasts have caused takes no other message.
+
+use std::ops::Range;
+
+use flotte_proto::{GiveWay, Measure, PackRule, RestoreStep};
+use proptest::prelude::*;
+
+use super::chunks::{limits, roomy};
+use super::packs::{CLIENTS, PACKS, short_of_memory};
+use super::*;
+use crate::group::Broadcasts;
+
+const BACKEND: &str = "backend";
+/// The numbers of the backend's own messages begin here.
+const OWN: u32 = 10_000;
+
+/// The backend gets the broadcasts too.
+fn crowd(limits: QueueLimits) -> Rig {
+    let rig = short_of_memory(PACKS).away(&CLIENTS, limits);
+    rig.away(&[BACKEND], limits)
+}
+
+impl Rig {
+    fn broadcast(&mut self, numbers: Range<u32>) {
+        numbers.for_each(|number| self.command(None, number, None));
+    }
+
+    fn for_backend(&mut self, numbers: Range<u32>) {
+        numbers.for_each(|number| self.command(Some(BACKEND), OWN + number, None));
+    }
+
+    fn broadcasts(&self) -> Broadcasts {
+        self.state.sessions().sizes(Measure::Whole).broadcasts
+    }
+
+    fn bound_broadcasts(&mut self, trim_bytes: Option<u64>, stop_bytes: u64) {
+        let asked = GiveWay {
+            trim_bytes,
+            stop_bytes: Some(stop_bytes),
+            for_broadcasts: true,
+            ..GiveWay::default()
+        };
+        self.run(A, Command::GiveWay(asked));
+    }
+
+    /// Without a stop, at which a queue without chunks would drop its oldest message.
+    fn cut_for_memory(&mut self, bytes: u64) {
+        let asked = GiveWay {
+            trim_bytes: Some(bytes),
+            measure: Measure::Resident.into(),
+            ..GiveWay::default()
+        };
+        self.run(A, Command::GiveWay(asked));
+    }
+
+    fn own_messages(&self) -> Vec<u32> {
+        let queued = self.queued(BACKEND).into_iter();
+        Vec::from_iter(queued.filter_map(|number| number.checked_sub(OWN)))
+    }
+}
+
+#[test]
+fn a_cut_and_a_stop_leave_the_newest_broadcasts_and_a_larger_backlog() {
+    let mut rig = crowd(roomy());
+    rig.for_backend(0..250);
+    rig.broadcast(0..200);
+    let bytes = rig.broadcasts().offline.yielding / 2;
+    rig.bound_broadcasts(Some(bytes), bytes);
+    rig.broadcast(200..400);
+    rig.for_backend(250..260);
+    assert!(rig.own_messages().into_iter().eq(0..260));
+    assert!(rig.broadcasts().offline.yielding < 2 * bytes);
+    for kept in CLIENTS.map(|client| rig.queued(client)) {
+        assert!(
+            kept[0] > 200 && kept.iter().copied().eq(kept[0]..400),
+            "{kept:?}"
+        );
+    }
+}
+
+#[test]
+fn a_stop_refuses_only_broadcasts() {
+    let mut rig = crowd(limits(u32::MAX, Overflow::DropNew));
+    rig.broadcast(0..100);
+    rig.bound_broadcasts(None, 1);
+    rig.broadcast(100..110);
+    rig.for_backend(0..3);
+    assert!(
+        rig.queued(BACKEND)
+            .into_iter()
+            .eq((0..100).chain(OWN..OWN + 3))
+    );
+}
+
+#[test]
+fn a_message_for_one_absent_session_and_many_present_ones_is_no_broadcast() {
+    let mut rig = short_of_memory(PACKS).away(&[BACKEND], roomy());
+    CLIENTS.iter().for_each(|client| rig.come(client, roomy()));
+    for number in 0..100 {
+        rig.command(None, number, None);
+        assert_eq!(
+            CLIENTS.map(|client| rig.take_one(client)),
+            [Some(number); 6]
+        );
+    }
+    assert!(rig.state.backlog().chunks.copies > 0);
+    assert_eq!(rig.broadcasts().bytes, 0);
+}
+
+#[test]
+fn broadcasts_stay_broadcasts_in_a_backup() {
+    let mut rig = crowd(roomy());
+    rig.broadcast(0..100);
+    let mut restored = short_of_memory(PACKS);
+    restored.step(1, RestoreStep::Begin);
+    restored.load(1, &rig.backup());
+    assert!(restored.broadcasts().bytes > rig.broadcasts().bytes / 2);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// Cuts leave sparse packs, so chunks are loaded, joined and packed anew.
+    #[test]
+    fn no_cut_takes_another_message_and_all_replicas_agree(steps in prop::collection::vec((0..6, 1..25u32), 10..25)) {
+        let [mut steady, mut restarting] = [(); 2].map(|()| crowd(roomy()));
+        let (mut sent, mut own) = (0, 0);
+        for (kind, count) in steps {
+            for rig in [&mut steady, &mut restarting] {
+                let bytes = rig.broadcasts().offline.yielding * u64::from(count) / 25;
+                // The disk may have no room for further broadcasts.
+                let spare_percent = PACKS.spare_percent * u32::from(kind != 1);
+                rig.spill.as_mut().unwrap().packs = Some(PackRule { spare_percent, ..PACKS });
+                match kind {
+                    0 => rig.for_backend(own..own + count / 4),
+                    1..=3 => rig.broadcast(sent..sent + count),
+                    4 => rig.bound_broadcasts(Some(bytes), bytes),
+                    _ => rig.cut_for_memory(u64::from(count) * 100),
+                }
+            }
+            (sent, own) = match kind {
+                0 => (sent, own + count / 4),
+                1..=3 => (sent + count, own),
+                _ => (sent, own),
+            };
+            restarting.state = restarting.restored();
+            prop_assert_eq!(steady.state.records().unwrap(), restarting.state.records().unwrap());
+            prop_assert_eq!(steady.own_messages(), Vec::from_iter(0..own));
+        }
+    }
+}
