@@ -106,6 +106,20 @@ def test_a_procedure_may_end_with_a_commit(nodes, database):
     equal(database.sql("SELECT count(*) FROM whole"), str(len(DEVICES)))
 
 
+def test_a_procedure_that_commits_waits_only_if_nothing_can_make_its_rows_safe(nodes, _):
+    with far_ends.postgres() as database:
+        database.as_admin("\\c fleet", "REVOKE ALL ON FUNCTION pg_logical_emit_message(boolean, text, text), lo_create(oid) FROM PUBLIC")
+        database.sql("CREATE TABLE whole (one jsonb); CREATE PROCEDURE keep_whole(records jsonb) LANGUAGE plpgsql AS "
+                     "$$ BEGIN INSERT INTO whole SELECT jsonb_array_elements(records); COMMIT; END $$;"
+                     "ALTER ROLE flotte SET synchronous_commit = off")
+        with nodes.sink("unsafe", postgres=target(database, statement="CALL keep_whole($1)")) as sink:
+            sink.publish([1], DEVICES)
+            sink.becomes(lambda state: "synchronous_commit = on" in str(state["error"]))
+            equal(database.sql("SELECT count(*) FROM whole"), "0")
+            database.sql("ALTER ROLE flotte SET synchronous_commit = on")
+            sink.drains(delivered=len(DEVICES))
+
+
 def test_the_commit_of_the_rows_itself_waits_for_the_disk(nodes, _):
     """A pooler hides a crash between two transactions, and keeps no setting of a session."""
     statement = "INSERT INTO synced (id) SELECT one ->> 'id' FROM jsonb_array_elements($1) one"

@@ -68,6 +68,8 @@ pub struct Verifier {
     patterns: DeviceTopics,
     /// The most lanes that a queue can have in the cluster that will restore the file.
     lanes_max: u32,
+    /// That cluster adds up the limits of the lanes that it joins.
+    joins_limits: bool,
     /// The sizes of the lanes of each share. Bounded by the shares in the file.
     lanes: HashMap<Vec<u8>, Vec<BackupQueueSize>>,
     /// The sizes of the shares that are restored without lanes. Added lanes may follow, and are appended.
@@ -81,6 +83,14 @@ impl Verifier {
             groups,
             lanes_max,
             ..Self::default()
+        }
+    }
+
+    /// Counts each lane by itself, if the cluster gives joined lanes the room of all of them.
+    pub fn joining_limits(self, joins_limits: bool) -> Self {
+        Self {
+            joins_limits,
+            ..self
         }
     }
 
@@ -180,6 +190,9 @@ impl Verifier {
     /// The most that a restored lane of this share holds, by its records so far. A cluster with other groups joins several lanes.
     fn size_when_restored(&mut self, share: &BackupShare) -> BackupQueueSize {
         let size = share.size.unwrap_or_default();
+        if self.joins_limits {
+            return size;
+        }
         let Some(lane) = share.lane else {
             self.plain.insert(share.share.to_vec(), size);
             return size;

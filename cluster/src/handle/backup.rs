@@ -44,6 +44,7 @@ impl Cluster {
     pub fn verifier(&self) -> Verifier {
         let groups = self.node.meta.read().settings().session_groups;
         Verifier::for_groups(groups, self.possible_lanes())
+            .joining_limits(self.feature_level() >= FeatureLevel::ADDED_LANES)
     }
 
     /// Returns what counts the space that the sessions and queues of a backup would take in this cluster.

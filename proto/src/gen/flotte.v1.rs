@@ -464,6 +464,9 @@ pub struct BackupShare {
     /// Set if the queue has lanes. Each lane has its own records, and only the first record of the home group is not `continued`.
     #[prost(message, optional, tag = "55")]
     pub lane: ::core::option::Option<ShareLane>,
+    /// Only in the command of a restore, from feature level 11 on: this many lanes of the file become one. The record changes nothing else.
+    #[prost(uint32, tag = "56")]
+    pub merged_lanes: u32,
 }
 /// The part of a shared subscription's queue that one session group keeps. From feature level 9 on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4063,6 +4066,9 @@ pub struct QueueRecord {
     /// The queue began at level 11, so it may get lanes without a request.
     #[prost(bool, tag = "101")]
     pub may_grow: bool,
+    /// Until it is empty, the queue has the limits of this many lanes, which a restore has merged.
+    #[prost(uint32, tag = "102")]
+    pub merged_lanes: u32,
 }
 /// The change of a queue from slots by topic to slots by publisher. Both are state times, or 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -44,8 +44,10 @@ impl RestoredLanes {
     /// The groups that load a record, each with its own version of it.
     pub fn spread(&mut self, share: &BackupShare) -> Vec<(GroupId, BackupShare)> {
         // The other lanes repeat the members of the home group.
-        if self.learn(share).is_none() && share.lane.is_some_and(|lane| !lane.home) {
-            return Vec::new();
+        if self.learn(share).is_none()
+            && let Some(lane) = share.lane.filter(|lane| !lane.home)
+        {
+            return self.merges(&share.share, lane.count);
         }
         let lanes = self.known[&share.share];
         let record = |group| {
@@ -64,6 +66,21 @@ impl RestoredLanes {
             )
         };
         lanes.others().chain([lanes.home]).map(record).collect()
+    }
+
+    /// The records that give a queue the room of the `count` lanes that it has in the file.
+    fn merges(&self, share: &Bytes, count: u32) -> Vec<(GroupId, BackupShare)> {
+        let lanes = self.known[share];
+        let record = BackupShare {
+            share: share.clone(),
+            merged_lanes: count / lanes.count.max(1),
+            ..BackupShare::default()
+        };
+        if record.merged_lanes < 2 || self.level < FeatureLevel::ADDED_LANES {
+            return Vec::new();
+        }
+        let groups = lanes.others().chain([lanes.home]);
+        groups.map(|group| (group, record.clone())).collect()
     }
 
     pub fn home_of(&self, share: &[u8]) -> GroupId {

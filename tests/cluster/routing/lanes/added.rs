@@ -187,7 +187,9 @@ fn old_jobs_stay_ahead_through_a_kill_of_all_nodes_and_in_a_backup() {
         cluster.nodes.iter_mut().for_each(|node| node.kill9());
         cluster.nodes.iter_mut().for_each(|node| node.respawn());
         cluster.wait_ready();
-        let restored = Launch::new("restored").start();
+        // The jobs of one lane fit, but not those of all lanes.
+        let restored = Launch::new("restored").env("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", 750);
+        let restored = restored.start();
         restore(&restored, &file);
         for (node, lanes) in [(&cluster.nodes[2], 8), (&restored, 0)] {
             report(&[node.mqtt()], "reports", 1, 32..33).await;

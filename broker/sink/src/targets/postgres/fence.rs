@@ -23,9 +23,17 @@ const SYNC_OF_SESSION: &str = "SELECT set_config('synchronous_commit', 'on', fal
 /// It changes with each start of a server, and with each recovery from a crash.
 const LIFE: &str = "SELECT concat(extract(epoch FROM pg_postmaster_start_time()), extract(epoch FROM stats_reset)) FROM pg_stat_bgwriter";
 
-/// The query that makes the commit of a batch wait.
+/// Tells whether a new session would commit without waiting for the disk.
+const IS_ASYNC: &str =
+    "SELECT 1 FROM pg_settings WHERE name = 'synchronous_commit' AND reset_val = 'off'";
+
+/// The queries that make the commit of a batch wait.
 #[derive(Clone, Copy)]
-pub(super) struct Fence(&'static str);
+pub(super) struct Fence {
+    inside: &'static str,
+    /// For a transaction of its own, after the batch. `None` if a crash could lose the batch whatever that does.
+    behind: Option<&'static str>,
+}
 
 /// What has failed. Only an error of the statement may be due to its records.
 pub(super) enum Failed {
@@ -33,6 +41,8 @@ pub(super) enum Failed {
     Fence(Error),
     /// The server that has run the fence may have lost the rows.
     Restarted,
+    /// See [`Fence::can_follow`].
+    Impossible,
 }
 
 /// Whether a commit has stopped waiting for a standby. The server then sends only a warning, and reports a success.
@@ -55,22 +65,41 @@ impl Fence {
     /// Finds out what a connection can run. The error says why that is not the whole fence: its user lacks a right, or another
     /// database speaks this protocol. Its commits then wait as far as they can.
     pub async fn choose(client: &Client) -> Result<(Option<Self>, Option<Error>), Error> {
-        match client.batch_execute(&checked(FENCE)).await {
-            Ok(()) => Ok((Some(Self(FENCE)), None)),
-            Err(error) if error.code().is_none() || super::is_of_server(&error) => Err(error),
-            Err(error) => {
-                let _ = client.batch_execute(SYNC_OF_SESSION).await;
-                let lacks_right = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
-                Ok((lacks_right.then_some(Self(SYNC)), Some(error)))
-            }
+        let Some(error) = obstacle(client, FENCE).await? else {
+            let (inside, behind) = (FENCE, Some(FENCE));
+            return Ok((Some(Self { inside, behind }), None));
+        };
+        let _ = client.batch_execute(SYNC_OF_SESSION).await;
+        if error.code() != Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+            return Ok((None, Some(error)));
         }
+        let behind = if obstacle(client, WRITE).await?.is_none() {
+            Some(WRITE)
+        } else {
+            last_value(client, IS_ASYNC)
+                .await?
+                .is_none()
+                .then_some(SYNC)
+        };
+        Ok((
+            Some(Self {
+                inside: SYNC,
+                behind,
+            }),
+            Some(error),
+        ))
+    }
+
+    /// Tells whether the rows of a procedure that commits by itself are sure to reach the disk.
+    pub fn can_follow(self) -> bool {
+        self.behind.is_some()
     }
 
     /// Adds the fence to `INSERT ... SELECT`.
     pub fn within(self, insert: &str) -> String {
         format!(
             "WITH fence AS ({}) {insert} WHERE EXISTS (SELECT FROM fence)",
-            self.0
+            self.inside
         )
     }
 
@@ -81,7 +110,7 @@ impl Fence {
         statement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Failed> {
         let [begin, fence, commit] =
-            ["BEGIN", self.0, "COMMIT"].map(|text| client.batch_execute(text));
+            ["BEGIN", self.inside, "COMMIT"].map(|text| client.batch_execute(text));
         let (begun, stored, fenced, committed) = join4(begin, statement, fence, commit).await;
         begun.map_err(Failed::Fence)?;
         stored.map_err(Failed::Statement)?;
@@ -95,26 +124,29 @@ impl Fence {
         client: &Client,
         statement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Failed> {
-        let (fence, first) = if self.0 == FENCE {
-            (FENCE, LIFE)
-        } else {
-            // The procedure must not run if no fence can follow.
-            (WRITE, &*format!("{}; {LIFE}", checked(WRITE)))
-        };
-        let before = last_value(client, first).await?;
+        let fence = self.behind.ok_or(Failed::Impossible)?;
+        let before = last_value(client, LIFE).await.map_err(Failed::Fence)?;
         statement.await.map_err(Failed::Statement)?;
-        let after = last_value(client, &format!("{fence}; {LIFE}")).await?;
-        (before == after).then_some(()).ok_or(Failed::Restarted)
+        let after = last_value(client, &format!("{fence}; {LIFE}")).await;
+        (before == after.map_err(Failed::Fence)?)
+            .then_some(())
+            .ok_or(Failed::Restarted)
     }
 }
 
-/// The server checks the rights for the functions of this query, but calls none.
-fn checked(fence: &str) -> String {
-    format!("{fence} WHERE random() < 0")
+/// Why this connection cannot run a fence. The server checks the functions, but calls none.
+async fn obstacle(client: &Client, fence: &str) -> Result<Option<Error>, Error> {
+    match client
+        .batch_execute(&format!("{fence} WHERE random() < 0"))
+        .await
+    {
+        Err(error) if error.code().is_none() || super::is_of_server(&error) => Err(error),
+        checked => Ok(checked.err()),
+    }
 }
 
-async fn last_value(client: &Client, query: &str) -> Result<Option<String>, Failed> {
-    let answer = client.simple_query(query).await.map_err(Failed::Fence)?;
+async fn last_value(client: &Client, query: &str) -> Result<Option<String>, Error> {
+    let answer = client.simple_query(query).await?;
     Ok(answer.iter().rev().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.try_get(0).ok()?.map(String::from),
         _ => None,

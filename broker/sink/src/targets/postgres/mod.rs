@@ -47,6 +47,8 @@ const KEYS: [&str; 2] = ["id", r#"id, "timestamp""#];
 const NAME_BYTES_MAX: usize = 63;
 /// The most that the type `jsonb` holds.
 const BATCH_BYTES_MAX: usize = 256 << 20;
+const WITHOUT_SYNC: &str = "a crash could lose the rows of a procedure that commits: let the user call `pg_logical_emit_message`, \
+    or set `synchronous_commit = on` for that user";
 
 pub(super) struct Database {
     settings: PostgresTarget,
@@ -293,6 +295,7 @@ impl Session {
             Ok(()) => set_progress(items, Progress::Stored),
             Err(Failed::Fence(error)) => return Err(Failure::away(explained(&error))),
             Err(Failed::Restarted) => return Err(Failure::away("the server has restarted")),
+            Err(Failed::Impossible) => return Err(Failure::away(WITHOUT_SYNC)),
             Err(Failed::Statement(error)) => {
                 // A function may write only for records, so a standby has passed the check.
                 if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
@@ -349,14 +352,18 @@ impl Connection for Session {
                 "that a repeated batch reaches the standbys, for lack of `pg_logical_emit_message`: {why}"
             ))
         };
+        let commits_itself = self.database.commits_itself.load(Ordering::Relaxed);
         let tested = match &self.without_fence {
-            Some(why) => except(why),
-            None if self.database.commits_itself.load(Ordering::Relaxed) => {
-                Tested::except("the procedure from its first COMMIT on".to_owned())
+            _ if commits_itself && self.fence.is_some_and(|fence| !fence.can_follow()) => {
+                Err(Failure::away(WITHOUT_SYNC))
             }
-            None => Tested::default(),
+            Some(why) => Ok(except(why)),
+            None if commits_itself => Ok(Tested::except(
+                "the procedure from its first COMMIT on".to_owned(),
+            )),
+            None => Ok(Tested::default()),
         };
-        Box::pin(async { Ok(tested) })
+        Box::pin(async { tested })
     }
 
     fn is_open(&self) -> bool {

@@ -56,6 +56,12 @@ impl Shares {
     /// Creates a share if needed, and adds offline members.
     pub(in crate::group) fn load(&mut self, record: &BackupShare, limits: QueueLimits, index: u64) {
         let text = str::from_utf8(&record.share).unwrap_or_default();
+        if record.merged_lanes > 0 {
+            if let Some(share) = self.all.get_mut(text) {
+                share.merged_lanes = record.merged_lanes;
+            }
+            return;
+        }
         let entry = self.all.entry(text.into());
         let share = entry.or_insert_with(|| Share {
             lane: record.lane,

@@ -19,6 +19,9 @@ const PASSED_MAX: u64 = 250_000;
 impl Share {
     /// Queues a message. The result tells whether the publisher must be notified of a rejection.
     pub fn enqueue(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> Enqueued {
+        if self.queue.len() == 0 {
+            self.merged_lanes = 0;
+        }
         let is_full = || {
             let bytes = Stored::bytes_of(message);
             let limits = qos0_limits(self.limits_within(context.ceiling, bytes), message);
@@ -109,7 +112,7 @@ impl Share {
             {
                 self.done(sequence, Fate::Expired, context.counts);
             } else if drops_oldest && self.queue.is_full_for(bytes, &limits)
-                || passed > u64::from(self.limits.messages) + PASSED_MAX
+                || passed > u64::from(self.own_limits().messages) + PASSED_MAX
             {
                 self.drop_waiting(sequence, context.counts);
             } else {

@@ -9,6 +9,16 @@ use crate::group::sessions::ceiling::{Candidate, Ceiling, Cut};
 use crate::group::{QueueOwner, QueueRules};
 
 impl Share {
+    /// The limits outside a shortage.
+    pub(super) fn own_limits(&self) -> QueueLimits {
+        let lanes = self.merged_lanes.max(1);
+        QueueLimits {
+            messages: self.limits.messages.saturating_mul(lanes),
+            bytes: self.limits.bytes.saturating_mul(lanes.into()),
+            ..self.limits
+        }
+    }
+
     /// The limits for the next message, which has `bytes`.
     pub(super) fn limits_within(&self, ceiling: Ceiling, bytes: u64) -> QueueLimits {
         let ceiling = if self.holds_for_members() {
@@ -16,7 +26,7 @@ impl Share {
         } else {
             ceiling
         };
-        ceiling.narrow(self.limits, &self.queue, bytes, || self.is_read())
+        ceiling.narrow(self.own_limits(), &self.queue, bytes, || self.is_read())
     }
 
     /// Tells whether any number of messages may wait in memory for particular members. Only parking brings those to the disk. Those

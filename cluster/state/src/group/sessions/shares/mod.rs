@@ -415,7 +415,7 @@ impl Shares {
                 is_lane: share.lane.is_some(),
                 is_connected: share.is_read(),
                 since: share.version,
-                ..Backlog::of(text.as_bytes(), &share.queue, &share.limits)
+                ..Backlog::of(text.as_bytes(), &share.queue, &share.own_limits())
             };
             if share.is_evictable(self.spill_rule) {
                 backlog.evictable(&share.queue)

@@ -211,7 +211,9 @@ impl Share {
         while self.has_parked() && limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
             let oldest = self.oldest_parked();
             // A shortage has narrowed other limits to what the queue holds, and it must not grow.
-            let spare = oldest.filter(|_| limits == self.limits).unwrap_or_default();
+            let spare = oldest
+                .filter(|_| limits == self.own_limits())
+                .unwrap_or_default();
             let wider = QueueLimits {
                 messages: limits.messages.saturating_add(spare.copies as u32),
                 bytes: limits.bytes.saturating_add(spare.bytes),

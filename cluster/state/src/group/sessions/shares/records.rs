@@ -80,6 +80,7 @@ impl Shares {
         }
         (share.lane, share.switch) = (record.lane, record.switch.unwrap_or_default());
         (share.growth, share.may_grow) = (record.growth, record.may_grow);
+        share.merged_lanes = record.merged_lanes;
         for sequence in record.returned {
             share.returned.insert(sequence);
         }
@@ -164,6 +165,7 @@ impl Share {
             lane: self.lane,
             growth: self.growth,
             may_grow: self.may_grow,
+            merged_lanes: self.merged_lanes,
             switch: Some(self.switch).filter(|switch| *switch != Default::default()),
         }
     }

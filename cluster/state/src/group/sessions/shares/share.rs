@@ -70,6 +70,8 @@ pub(super) struct Share {
     pub growth: Option<LaneGrowth>,
     /// The queue may get lanes without a request.
     pub may_grow: bool,
+    /// The number of lanes that a restore has merged into this one, or 0. The queue has room for all of them until it is empty.
+    pub merged_lanes: u32,
     /// The last member that left was offline, so its session has ended. Only the report of lost messages uses this.
     pub was_left_offline: bool,
 }
@@ -131,6 +133,7 @@ impl Share {
             lane: None,
             growth: None,
             may_grow: false,
+            merged_lanes: 0,
             was_left_offline: false,
         }
     }

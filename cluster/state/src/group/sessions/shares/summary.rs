@@ -48,7 +48,7 @@ impl Share {
                 + self.returned.waiting().len() as u64,
             bytes: self.queue.bytes(),
             overflowed: self.queue.overflowed(),
-            is_nearly_full: is_nearly_full(&self.queue, &self.limits),
+            is_nearly_full: is_nearly_full(&self.queue, &self.own_limits()),
             oldest_ms: self.queue.oldest_ms(),
             lane: self.lane,
             old_jobs: self.old_jobs(),
