@@ -108,14 +108,16 @@ impl Plan {
     }
 
     /// The limits of one of the sink's lanes.
-    pub fn limits(&self, lane: &[u8]) -> QueueLimits {
+    pub fn limits(&self, lane: &[u8], level: FeatureLevel) -> QueueLimits {
         let is_dead = LaneId::is_dead(lane);
-        let overflow = match self.settings.overflow {
-            _ if is_dead => Overflow::Refuse,
+        let mut overflow = match self.settings.overflow {
             SinkOverflow::DropOld => Overflow::DropOld,
             SinkOverflow::DropNew => Overflow::DropNew,
             SinkOverflow::Refuse => Overflow::Refuse,
         };
+        if is_dead && (overflow != Overflow::DropOld || level < FeatureLevel::PACKS) {
+            overflow = Overflow::Refuse;
+        }
         QueueLimits {
             messages: self
                 .settings

@@ -629,6 +629,9 @@ pub struct PackRule {
     /// Unless 0: a lane of a shared queue looks no further for members with capacity once this many messages wait for busy ones.
     #[prost(uint32, tag = "6")]
     pub waiting_max: u32,
+    /// Like `spare_percent`, for a queue that drops no old copies. Existing chunks do not count as free space for it.
+    #[prost(uint32, tag = "7")]
+    pub free_percent: u32,
 }
 /// The place of a chunk in a pack: a file that it shares with other chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -752,7 +755,7 @@ pub struct ChunkSummary {
     /// One bit for each hash slot that a parked chunk holds. Empty = unknown.
     #[prost(fixed64, repeated, tag = "7")]
     pub slots: ::prost::alloc::vec::Vec<u64>,
-    /// All its messages are broadcasts: see `StoredMessage`.
+    /// All or most of its messages are broadcasts: see `StoredMessage`.
     #[prost(bool, tag = "8")]
     pub is_broadcast: bool,
 }
@@ -3950,7 +3953,7 @@ pub struct StoredMessage {
     /// State time at which the message was enqueued.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
-    /// From feature level 11 on: several queues with a backlog have got the message at once.
+    /// From feature level 11 on: more than 16 queues with a backlog have got the message at once.
     #[prost(bool, tag = "5")]
     pub is_broadcast: bool,
     /// The size of a payload that follows as parts; 0 = the payload is in `message`.

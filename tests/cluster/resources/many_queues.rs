@@ -206,7 +206,7 @@ fn broadcasts_that_fill_the_disk_cost_a_larger_queue_nothing() {
         .env("FLOTTE_SESSION__QUEUE_SPILL_MESSAGES", 200)
         .start();
     block_on(async {
-        let ids = Vec::from_iter((0..150).map(|number| format!("gone-{number}")));
+        let ids = Vec::from_iter((0..300).map(|number| format!("gone-{number}")));
         for some in ids.chunks(50) {
             join_all(some.iter().map(|id| abandon(node.mqtt(), id, "all"))).await;
         }

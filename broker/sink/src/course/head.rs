@@ -37,6 +37,10 @@ pub(super) struct Head {
     pub witnesses: u32,
     /// One of its own publisher has gone since its last attempt.
     pub has_passed: bool,
+    /// All claimed messages have failed as witnesses.
+    pub has_tried_all: bool,
+    /// A probe has gone since its last attempt.
+    pub has_probed: bool,
     /// The time that witnesses of its own publisher may take, what they have taken, and what the next one will take.
     pub passing_max: Duration,
     pub passing: Duration,

@@ -5,6 +5,7 @@
 //! 1. A batch that keeps failing is split, until one message fails *alone*.
 //! 2. That message becomes a dead letter if the target then takes another one, and it still fails.
 //! 3. That *evidence* may come from any lane of the node. If none has it, the lane sends a later message ahead, as a *witness*.
+//!    If all that it can claim have failed, one of its newest messages goes as a *probe*.
 //! 4. A target that also fails for good batches gets more patience, measured by how long those have waited.
 //! 5. A service may ask for a pause because of one message or device. If that lasts, it counts as any other error.
 //!
@@ -102,7 +103,7 @@ pub(crate) enum Next {
     Batch,
     /// The same after this time.
     Pause(Duration),
-    /// Send the message that [`Course::choose_witness`] names, or else call [`Course::handle_no_witness`].
+    /// Send the message that [`Course::choose_witness`] names, or a probe, or else call [`Course::handle_no_witness`].
     Witness,
     /// Make a dead letter of the first message, and call [`Course::handle_buried`].
     Bury,
@@ -137,6 +138,8 @@ pub(crate) struct Course {
 enum Passes {
     Others,
     OwnPublisher,
+    /// A probe, which passes also messages that were never tried.
+    All,
 }
 
 impl Course {
@@ -277,6 +280,7 @@ impl Course {
         }
         // A witness from before the last pause may have failed only for an outage. No later message may pass it then.
         let head = &mut self.head;
+        head.has_tried_all = untried.is_none();
         let again = failed.filter(|_| !head.has_passed);
         let count = 1 + u32::from(again.is_some());
         (head.passing + head.took * count < head.passing_max).then_some(())?;
@@ -284,6 +288,19 @@ impl Course {
         (head.has_passed, head.witnesses) = (true, head.witnesses + count - 1);
         self.witness = Some(Passes::OwnPublisher);
         Some(chosen)
+    }
+
+    /// Tells whether a probe follows, after [`Course::choose_witness`] has found none. It has no outcome, because no claim covers it.
+    pub fn takes_probe(&mut self, now: Instant) -> bool {
+        let head = &mut self.head;
+        let has_lasted = |since: Instant| now - since >= OUTAGE_LIKELY_FOR;
+        let is_due =
+            head.has_tried_all && head.has_passed && head.alone_since.is_some_and(has_lasted);
+        if !is_due || head.has_probed || head.passing >= head.passing_max {
+            return false;
+        }
+        (head.has_probed, self.witness) = (true, Some(Passes::All));
+        true
     }
 
     /// `waiting` messages of the lane have no outcome. A refused one that is the last needs no witness, if the target has taken another
@@ -459,6 +476,7 @@ impl Course {
             return Next::Batch;
         }
         (head.witnesses, head.has_passed, head.took) = (rule.witnesses, false, attempt.took());
+        head.has_probed = false;
         let lanes = health.failing().clamp(1, 8);
         let known_run = head.took * KNOWN_RUN_TIMES.saturating_mul(self.bad_runs.followers(since));
         let part = (attempt.ended - since) / PASSING_PART / lanes + known_run;
@@ -494,11 +512,13 @@ impl Course {
             Answer::Throttled(_) | Answer::Away => return self.pause_for(attempt.answer),
             _ => {}
         }
-        self.failed_witnesses
-            .insert(*attempt.numbers.start(), attempt.ended);
         match passes {
-            Passes::OwnPublisher => self.head.passing += attempt.took(),
             Passes::Others => self.head.fails_with_others = true,
+            Passes::OwnPublisher | Passes::All => self.head.passing += attempt.took(),
+        }
+        if passes != Passes::All {
+            self.failed_witnesses
+                .insert(*attempt.numbers.start(), attempt.ended);
         }
         self.head.witnesses -= 1;
         if self.head.witnesses > 0 {

@@ -69,6 +69,7 @@ struct Lane {
     waiting: BTreeSet<u64>,
     arrived: u64,
     next: Next,
+    is_probing: bool,
     out: Option<(Attempt, Vec<Record>)>,
 }
 
@@ -76,6 +77,8 @@ struct Lane {
 struct Outcome {
     stored: Vec<Record>,
     dead: Vec<Record>,
+    /// The probes that the target has taken. They are sent again in their places.
+    probes: usize,
     requests: usize,
     /// The records in all requests.
     sent: usize,
@@ -114,6 +117,7 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
         waiting: BTreeSet::new(),
         arrived: 0,
         next: Next::Batch,
+        is_probing: false,
         out: None,
     }));
     let mut due = BTreeSet::from_iter((0..load.lanes).map(|at| (ms(3 * at as u64), at)));
@@ -128,7 +132,9 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
             lane.arrived += 1;
         }
         if let Some((attempt, records)) = lane.out.take() {
-            if attempt.answer == Answer::Taken {
+            if std::mem::take(&mut lane.is_probing) {
+                outcome.probes += usize::from(attempt.answer == Answer::Taken);
+            } else if attempt.answer == Answer::Taken {
                 lane.waiting
                     .retain(|number| records.binary_search(&(at, *number)).is_err());
                 outcome.lag = outcome.lag.max(now - load.every * records[0].1 as u32);
@@ -158,7 +164,11 @@ fn run(load: Load, limit: Duration, mut far_end: impl FarEnd) -> Outcome {
             Next::Witness => {
                 let waiting = claimed.map(|number| (number, number % load.publishers));
                 numbers.extend(lane.course.choose_witness(waiting));
-                if numbers.is_empty() {
+                let has_unclaimed = lane.waiting.len() > CLAIM;
+                if numbers.is_empty() && has_unclaimed && lane.course.takes_probe(start + now) {
+                    numbers.extend(lane.waiting.last());
+                    lane.is_probing = true;
+                } else if numbers.is_empty() {
                     lane.next = lane.course.handle_no_witness(lane.waiting.len() as u64);
                 }
             }
@@ -242,6 +252,45 @@ fn a_long_run_of_refused_records_costs_seconds_at_a_distant_target() {
         let dead = Vec::from_iter((0..count).map(|number| (0, number)));
         run(load, ms(limit), far_end).expect(load, &dead);
     }
+}
+
+#[test]
+fn a_run_that_is_longer_than_any_claim_ends_by_a_probe() {
+    let count = CLAIM as u64 + 200;
+    let load = Load {
+        publishers: 5,
+        ..Load::backlog(count + 50)
+    };
+    let outcome = run(
+        load,
+        ms(200_000),
+        choking(Answer::Refused, |one| one.1 < count),
+    );
+    outcome.expect(load, &Vec::from_iter((0..count).map(|number| (0, number))));
+    assert_eq!(outcome.probes, 1);
+}
+
+#[test]
+fn no_probe_is_taken_during_a_long_outage() {
+    let load = Load::backlog(CLAIM as u64 + 500);
+    let far_end = |_: &[Record], now| match now < ms(900_000) {
+        true => (Answer::Refused, ms(2)),
+        false => (Answer::Taken, ms(2)),
+    };
+    let outcome = run(load, ms(910_000), far_end);
+    outcome.expect(load, &[]);
+    assert!(outcome.probes == 0 && outcome.requests < CLAIM + 1_000);
+}
+
+#[test]
+fn a_run_of_errors_from_a_whole_fleet_ends_in_minutes() {
+    let load = Load {
+        publishers: 5,
+        ..Load::fleet(100, Duration::ZERO)
+    };
+    let outcome = run(load, ms(180_000), choking(Answer::Failed, |one| one.1 < 50));
+    assert_eq!((outcome.dead.len(), outcome.stored.len()), (400, 400));
+    assert!(outcome.is_in_order(load));
 }
 
 /// The gateway has 20 sensors, and the first 10 are bad. The target has time for five requests for each reading.

@@ -64,6 +64,8 @@ struct Pump<'a> {
     ahead: BTreeMap<u64, Fate>,
     /// The publisher of each witness among them that the target has stored.
     witnesses: BTreeMap<u64, String>,
+    /// The number of probes so far.
+    probes: u64,
     /// Why the first message has last failed.
     why: String,
     /// See [`Failure::is_of_place`].
@@ -129,6 +131,7 @@ impl Assignment {
             next: 0,
             ahead: BTreeMap::new(),
             witnesses: BTreeMap::new(),
+            probes: 0,
             why: String::new(),
             is_of_place: false,
             closed_places: BTreeSet::new(),
@@ -159,13 +162,14 @@ impl Assignment {
 impl<'a> Pump<'a> {
     async fn run(&mut self, changes: &Changes) -> Result<(), Refused> {
         let Assignment {
+            cluster,
             sink,
             lane,
             stop,
             outages,
             ..
         } = self.assignment;
-        let (limits, is_active) = (self.plan.limits(&lane.id), !sink.record.paused);
+        let is_active = !sink.record.paused;
         // One lane connects without a message, so that the state of a new sink shows a wrong password.
         let mut must_connect = is_active && lane.id == sink.lanes()[0];
         // After a start or an election, the replica may still show messages that are settled.
@@ -179,6 +183,7 @@ impl<'a> Pump<'a> {
                 self.next = view.first;
                 (self.ahead, self.witnesses) = Default::default();
             }
+            let limits = self.plan.limits(&lane.id, cluster.feature_level());
             let claim_in = self.claim_in(&view).filter(|_| is_active);
             if view.limits != limits {
                 lane.advance(AdvanceLane {
@@ -273,11 +278,7 @@ impl<'a> Pump<'a> {
         while next == Next::Witness {
             next = match self.find_witness().await? {
                 Some(witness) => self.attempt(vec![witness]).await?,
-                None => {
-                    let end = self.assignment.lane.view().map_or(0, |view| view.end);
-                    self.course
-                        .handle_no_witness(end.saturating_sub(self.next + self.ahead.len() as u64))
-                }
+                None => self.go_on_without_witness().await,
             };
         }
         match next {

@@ -2,9 +2,11 @@
 
 use flotte_cluster::handle::{QueuedCopy, Refused, SinkLane};
 use flotte_cluster::wire::AdvanceLane;
+use tokio::time::Instant;
 
 use super::Pump;
 use crate::batch::{Item, Progress};
+use crate::course::{Answer, Next};
 use crate::record::Stamped;
 
 /// A lane that needs a witness claims up to this much. A claim stays in memory.
@@ -12,6 +14,8 @@ pub(super) const WITNESSES_MAX: u64 = 5_000;
 const WITNESS_BYTES_MAX: u64 = 64 << 20;
 /// No shortage cuts a claim. So those of a sink on one node may take only this part of the limits of all backlogs.
 const BUDGET_PART: u64 = 8;
+/// Probes take so many of the newest messages in turn: one may be bad, and a repeat proves little.
+const PROBED_MAX: u64 = 64;
 
 impl Pump<'_> {
     pub(super) async fn find_witness(&mut self) -> Result<Option<QueuedCopy>, Refused> {
@@ -21,6 +25,45 @@ impl Pump<'_> {
             None if self.claim_witnesses().await? => self.choose_witness(claimed_end(lane)),
             found => found,
         })
+    }
+
+    /// Sends a probe if that is due. It stays in the lane, and is sent again in its place.
+    pub(super) async fn go_on_without_witness(&mut self) -> Next {
+        let view = self.assignment.lane.view().unwrap_or_default();
+        let unclaimed = view.claimable_end - view.claimed_end;
+        if unclaimed == 0 || !self.course.takes_probe(Instant::now().into_std()) {
+            let waiting = view.end.saturating_sub(self.next + self.ahead.len() as u64);
+            return self.course.handle_no_witness(waiting);
+        }
+        let number = view.end - 1 - self.probes % unclaimed.min(PROBED_MAX);
+        self.probes += 1;
+        let found = self.assignment.lane.listing(number).next();
+        let copy = found
+            .and_then(Result::ok)
+            .map(|(sequence, message)| QueuedCopy {
+                sequence,
+                message: Some(message),
+                qos: 1,
+                retain: false,
+                subscription_ids: Default::default(),
+                is_repeated: false,
+            });
+        let mut batch = self.batch_of(copy.as_slice()).unwrap_or_default();
+        let (began, answer) = if batch.items.is_empty() {
+            (Instant::now(), Answer::Empty)
+        } else {
+            let (began, result) = self.send(&mut batch.items).await;
+            (
+                began,
+                result.map_or_else(|failure| failure.answer, |()| Answer::Taken),
+            )
+        };
+        self.tell(
+            &[number],
+            batch.times_ms(|_| true),
+            began..Instant::now(),
+            answer,
+        )
     }
 
     /// Returns whether the claim may have grown. No limit drops a claimed message, so half of a small queue stays unclaimed. Refused

@@ -84,7 +84,10 @@ impl GroupMemory {
         // A cut of chunks makes room for later ones. Otherwise the oldest broadcasts would stay on disk, and newer ones would be dropped.
         let taken_bytes =
             (held.disk_bytes).saturating_sub(BacklogSum::counted(held.chunks.file_bytes));
-        let free_bytes = limits.disk_bytes.saturating_sub(taken_bytes);
+        let percent_beside = |taken_bytes: u64| {
+            let free_bytes = limits.disk_bytes.saturating_sub(taken_bytes);
+            clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1))
+        };
         // A small group must not write many small packs, or starve its readers, for the sake of a large one.
         let least = self.limit(EVICTING) / 4 / self.groups.max(1) as u64;
         let readers_bytes = (self.share(EVICTING) / READERS_PART).max(least / 4 * 3);
@@ -95,7 +98,8 @@ impl GroupMemory {
             resident_bytes: self.share(EVICTING).max(least),
             readers_bytes,
             broadcast_bytes: self.share(BROADCASTING),
-            spare_percent: clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1)),
+            spare_percent: percent_beside(taken_bytes),
+            free_percent: percent_beside(held.disk_bytes),
             join_from: JOIN_FROM * u32::from(is_crowded),
             waiting_max: WAITING_MAX * u32::from(is_over),
         }

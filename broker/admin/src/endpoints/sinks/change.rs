@@ -62,7 +62,7 @@ pub(crate) async fn set(
         if commit(shared, name, Change::Set(sink.record.clone())).await? == Outcome::Done {
             for_each_lane(shared, &sink, |lane| {
                 lane.advance(AdvanceLane {
-                    limits: Some(plan.limits(&lane.id)),
+                    limits: Some(plan.limits(&lane.id, shared.cluster().feature_level())),
                     ..AdvanceLane::default()
                 })
             })

@@ -106,13 +106,13 @@ pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
             );
         }
         delivered += lane.delivered;
+        queue.overflowed += lane.queue.overflowed;
         if id == sink.dead_lane() {
             dead = lane.queue.messages;
             continue;
         }
         queue.messages += lane.queue.messages;
         queue.bytes += lane.queue.bytes;
-        queue.overflowed += lane.queue.overflowed;
         queue.lag_ms = queue.lag_ms.max(lane.queue.lag_ms);
     }
     let state = match error {

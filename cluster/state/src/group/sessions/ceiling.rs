@@ -12,7 +12,7 @@ use flotte_cluster_sinks::LaneId;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::{Queue, is_broadcast};
-use super::{BacklogSum, Session, SessionNo, Sessions, Sums};
+use super::{BacklogSum, Counts, Session, SessionNo, Sessions, Stored, Sums};
 use crate::group::{QueueOwner, QueueRules};
 
 /// How long a stop lasts. Its node repeats it, so the stop of a dead node ends by itself.
@@ -214,13 +214,42 @@ impl Ceiling {
         self
     }
 
-    /// The most that a queue may have of broadcasts on the disk.
-    pub(super) fn broadcasts_max(self, is_connected: impl FnOnce() -> bool) -> Option<u64> {
-        let (offline, connected) = (
-            self.offline.broadcast_bytes?,
-            self.connected.broadcast_bytes?,
-        );
-        Some(if is_connected() { connected } else { offline })
+    /// Lets the next broadcast replace an older one, if a shortage stops the broadcasts of a queue with "drop-old". The queue's own
+    /// limits would take its oldest message of any kind. Returns the ceiling that is left for it.
+    pub(super) fn make_room(
+        mut self,
+        session: &mut Session,
+        message: &Stored,
+        now_ms: u64,
+        counts: &mut Counts,
+    ) -> Self {
+        if !(self.is_for_broadcast || message.is_broadcast())
+            || session.limits.overflow() != Overflow::DropOld
+        {
+            return self;
+        }
+        if let Some(bytes_max) = self.broadcasts_max(session, message) {
+            let end = session.protected_end();
+            (session.queue).replace_broadcasts(bytes_max, end, now_ms, counts);
+        }
+        let stops = |bounds: Bounds| bounds.stops_broadcast(&session.queue);
+        if self.is_for_broadcast
+            && stops(self.offline)
+            && (stops(self.connected) || !session.has_reader())
+            && !session.queue.has_chunks()
+        {
+            let end = session.protected_end();
+            session.queue.drop_oldest_broadcast(end, counts);
+        }
+        (self.is_for_broadcast, self.offline.broadcast_bytes) = (false, None);
+        self
+    }
+
+    /// The most that a queue may have of broadcasts on the disk, if this message is one.
+    pub(super) fn broadcasts_max(self, session: &Session, message: &Stored) -> Option<u64> {
+        let offline = (self.offline.broadcast_bytes).filter(|_| message.is_broadcast())?;
+        let connected = (self.connected.broadcast_bytes).filter(|_| session.has_reader());
+        Some(connected.unwrap_or(offline))
     }
 
     /// The limits for the next message, which has `bytes`. A queue that must not grow counts as full, so its overflow policy applies.
@@ -301,6 +330,8 @@ pub(super) struct Cut {
     pub measure: Measure,
     pub copies_left: usize,
     pub now_ms: u64,
+    /// Evictions keep the queues within the memory.
+    pub evicts: bool,
 }
 
 impl Cut {
@@ -469,9 +500,10 @@ impl Sessions {
             measure: asked.measure(),
             copies_left: TRIMMED_MAX,
             now_ms,
+            evicts: self.evicts(),
         };
         // A packed chunk goes whole, so its queue may lose too much. The next queues then lose that much less.
-        let (mut credit, evicts) = (0, self.evicts());
+        let (mut credit, evicts) = (0, cut.evicts);
         for (_, yielding, bytes) in self.yielding_above(asked) {
             cut.bytes = bytes + credit;
             match yielding {
@@ -597,9 +629,8 @@ impl Session {
     }
 
     fn candidate(&self, evicts: bool) -> Candidate<'_> {
-        let is_dead = LaneId::is_dead(&self.client);
-        let drops_old = self.limits.overflow() == Overflow::DropOld && !(is_dead && evicts);
-        let is_lane = LaneId::fits(&self.client) && !is_dead;
+        let drops_old = self.limits.overflow() == Overflow::DropOld;
+        let is_lane = LaneId::fits(&self.client) && !LaneId::is_dead(&self.client);
         let lane_of = is_lane.then(|| self.client.rsplitn(2, |byte| *byte == b'/').last());
         Candidate {
             name: &self.client,

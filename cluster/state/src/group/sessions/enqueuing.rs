@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::ceiling::Ceiling;
 use super::counts::Dropped;
-use super::queue::{QueueEntry, Stage, is_broadcast};
+use super::queue::{HOLDERS_MAX, QueueEntry, Stage};
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -163,13 +163,13 @@ impl Sessions {
         result
     }
 
-    /// Sessions that keep up do not count: the message is soon gone from their queues.
+    /// Fewer queues get chunks of their own, like any long queue. Sessions that keep up do not count: they soon settle the message.
     fn makes_broadcast(&self, matches: &[Match]) -> bool {
         let sessions = matches.iter().filter_map(|one| self.all.get(one.session));
-        let behind = (1..).zip(sessions.filter(|one| one.has_backlog()));
+        let mut behind = sessions.filter(|one| one.has_backlog());
         self.level >= FeatureLevel::PACKS
-            && is_broadcast(matches.len() as u64)
-            && behind.map(|(count, _)| count).any(is_broadcast)
+            && matches.len() as u64 > HOLDERS_MAX
+            && behind.nth(HOLDERS_MAX as usize).is_some()
     }
 
     /// Tells whether a connected session gets a QoS 0 copy from its queue, and has room. That holds for the `owner` of a device
@@ -219,19 +219,18 @@ impl Sessions {
             return;
         };
         self.sums.subtract(Sums::of(session));
-        let bytes = copy.message.as_ref().map_or(0, |one| one.held_bytes());
+        let message = copy.message.as_deref();
+        let ceiling = message.map_or(ceiling, |one| {
+            ceiling.make_room(session, one, now_ms, &mut self.counts)
+        });
+        let bytes = message.map_or(0, Stored::held_bytes);
         let mut limits = ceiling.narrow(session.limits, &session.queue, bytes, || {
             session.has_reader()
         });
-        if let Some(bytes_max) = ceiling.broadcasts_max(|| session.has_reader())
-            && copy.message.as_ref().is_some_and(|one| one.is_broadcast())
-        {
-            let (end, queue) = (session.protected_end(), &mut session.queue);
-            if limits.overflow() == Overflow::DropOld {
-                queue.replace_broadcasts(bytes_max, end, now_ms, &mut self.counts);
-            } else if queue.broadcasts_on_disk() >= bytes_max {
-                limits.messages = limits.messages.min(queue.counted().copies.max(1) as u32);
-            }
+        let bytes_max = message.and_then(|one| ceiling.broadcasts_max(session, one));
+        if bytes_max.is_some_and(|max| session.queue.broadcasts_on_disk() >= max) {
+            let copies = session.queue.counted().copies;
+            limits.messages = limits.messages.min(copies.max(1) as u32);
         }
         if copy.is_assigned || ceiling.is_lifted {
             (limits.messages, limits.bytes) = (u32::MAX, u64::MAX);

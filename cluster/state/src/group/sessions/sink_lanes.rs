@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_sinks::LaneId;
-use flotte_proto::{AdvanceLane, Fate, Publication, QueueLimits, SinkCopies};
+use flotte_proto::{AdvanceLane, Fate, Overflow, Publication, QueueLimits, SinkCopies};
 
+use super::ceiling::Ceiling;
 use super::loading::UNLIMITED;
 use super::queue::{Listing, QueueEntry, Stage};
 use super::{Enqueued, PageSize, QueuedCopy, Session, SessionNo, Sessions, Stored, Sums};
@@ -93,19 +94,26 @@ impl Sessions {
             };
             let mut ceiling = ceiling.for_lane(&session.client, &self.stops, now_ms);
             let is_dead = LaneId::is_dead(&session.client);
-            // A dead letter without room stays in its first lane. So it must not count as dropped.
+            // In a shortage, older dead letters may give way. Otherwise one without room stays in its first lane, and is not dropped.
+            let gives_way =
+                self.level >= FeatureLevel::PACKS && session.limits.overflow() == Overflow::DropOld;
             let is_full = || {
                 let (queue, bytes) = (&session.queue, stored.held_bytes());
+                let binding = if gives_way {
+                    Ceiling::default()
+                } else {
+                    ceiling
+                };
                 queue.is_full_for(
                     bytes,
-                    &ceiling.narrow(session.limits, queue, bytes, || true),
+                    &binding.narrow(session.limits, queue, bytes, || true),
                 )
             };
             if is_dead && !copies.replaces && session.queue.len() > 0 && is_full() {
                 result.is_refused = true;
                 continue;
             }
-            ceiling.is_lifted = is_dead;
+            ceiling.is_lifted = is_dead && (copies.replaces || !gives_way);
             result.updates.push(Arc::clone(&session.client));
             let copy = QueueEntry {
                 message: Some(Arc::clone(&stored)),

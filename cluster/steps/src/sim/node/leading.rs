@@ -97,6 +97,7 @@ impl Process {
                     spare_percent: 10_000,
                     join_from: 2,
                     broadcast_bytes: 1 << 10,
+                    free_percent: 0,
                     waiting_max: 2 * u32::from(term % 4 == 0),
                 }),
             };

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_chunks::ChunkStore;
 use flotte_cluster_sinks::LaneId;
-use flotte_proto::{DropExpired, SpillRule};
+use flotte_proto::{DropExpired, Overflow, SpillRule};
 use lending::Loans;
 pub use round::Round;
 pub use sum::ChunkSum;
@@ -155,6 +155,7 @@ impl Session {
             may_load: self.queue.head_resident_bytes()
                 < HEAD_MEMORY_MIN.max(u64::from(rule.head_kib) << 10),
             may_expire,
+            drops_old: self.limits.overflow() == Overflow::DropOld,
         }
     }
 }

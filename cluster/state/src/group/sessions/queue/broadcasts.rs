@@ -1,32 +1,16 @@
 //! The broadcasts in one queue. In memory, all queues share such a message. On the disk, each has its own copy, so many short queues
 //! can fill it. A shortage that broadcasts have caused therefore drops only broadcasts, wherever they stand in a queue.
 
-use flotte_proto::Measure;
+use flotte_proto::{Measure, SpillRule};
 
-use super::{Queue, QueueEntry, bytes_of};
+use super::{Demand, HOLDERS_MAX, Queue, QueueEntry, bytes_of};
 use crate::group::sessions::Counts;
 use crate::group::sessions::ceiling::Cut;
 
 /// So many copies of a run tell whether it holds broadcasts.
 const SAMPLES: usize = 8;
-/// Other messages share a chunk with broadcasts if they are at least this part of it. Otherwise the chunks would be too small.
-const OTHER_PART: u64 = 16;
-
-/// Keeps the broadcasts of a new chunk apart from other messages, because a cut can take them only as a whole chunk.
-#[derive(Debug, Default)]
-pub(super) struct Mix {
-    all_bytes: u64,
-    other_bytes: u64,
-}
-
-impl Mix {
-    /// Counts the next copy. Returns `false` if the chunk must end before it.
-    pub fn admits(&mut self, copy: &QueueEntry) -> bool {
-        self.all_bytes += bytes_of(copy);
-        self.other_bytes += bytes_of(copy) * u64::from(!is_marked(copy));
-        self.other_bytes == 0 || self.other_bytes * OTHER_PART >= self.all_bytes
-    }
-}
+/// A backlog is long if it has this many times the copies that it holds in memory.
+const LONG_FACTOR: u64 = 16;
 
 /// Tells whether chunks could take more of the disk limit than a message that this many queues share.
 pub fn is_broadcast(holders: u64) -> bool {
@@ -34,7 +18,27 @@ pub fn is_broadcast(holders: u64) -> bool {
 }
 
 impl Queue {
-    /// The size of the chunks that have only broadcasts, without those that may have been sent.
+    /// Tells whether a new chunk of these copies counts as broadcasts. A cut drops it whole. So it may have other messages only if they
+    /// are the smaller part, and the queue has no backlog of its own.
+    pub(super) fn are_broadcasts<'a>(
+        &self,
+        copies: impl Iterator<Item = &'a QueueEntry>,
+        rule: SpillRule,
+    ) -> bool {
+        let (mut marked, mut others) = (0, 0);
+        for copy in copies {
+            *(if is_marked(copy) {
+                &mut marked
+            } else {
+                &mut others
+            }) += bytes_of(copy);
+        }
+        let backlog =
+            (self.cold.as_ref()).map_or(0, |cold| cold.in_chunks.bytes - cold.broadcast_bytes);
+        others == 0 || others < marked && backlog + others < Demand::reserve(rule).bytes
+    }
+
+    /// The size of the chunks that count as broadcasts, without those that may have been sent.
     pub fn broadcasts_on_disk(&self) -> u64 {
         let Some(cold) = self.cold.as_ref().filter(|cold| cold.broadcast_bytes > 0) else {
             return 0;
@@ -67,15 +71,23 @@ impl Queue {
             };
             bytes > cut.bytes && cut.copies_left > 0
         };
+        // Dropping a long backlog would free almost no memory.
+        let is_long = cut.measure == Measure::Resident
+            && u64::from(self.undone) > LONG_FACTOR * self.resident_size().copies;
+        let may_drop = if is_long {
+            is_for_crowd
+        } else {
+            self.droppable()
+        };
         let mut from = self.first_free(protected_end);
         while is_wanted(self, cut) {
             let before = self.len();
-            self.drop_from(from, may_be_broadcast, counts, |queue| {
+            self.drop_from(from, may_drop, counts, |queue| {
                 is_wanted(queue, cut) && ((before - queue.len()) as usize) < cut.copies_left
             });
             cut.copies_left -= (before - self.len()) as usize;
             match self.segment(from.run).filter(|_| is_wanted(self, cut)) {
-                Some(next) if next.chunk.summary.is_broadcast => {
+                Some(next) if next.chunk.summary.is_broadcast && !is_long => {
                     from.place = self.run(from.run).len();
                     self.drop_chunk(from.run, counts);
                 }
@@ -83,6 +95,14 @@ impl Queue {
                 None => return,
             }
         }
+    }
+
+    /// Drops one unsent broadcast from the head, if there is any.
+    pub fn drop_oldest_broadcast(&mut self, protected_end: u64, counts: &mut Counts) {
+        let (from, before) = (self.first_free(protected_end), self.len());
+        self.drop_from(from, self.droppable(), counts, |queue| {
+            queue.len() == before
+        });
     }
 
     /// Drops the oldest chunk of broadcasts, if the others still have `bytes_max`. So a stopped queue keeps the newest ones.
@@ -107,8 +127,18 @@ impl Queue {
                 measure: Measure::Whole,
                 copies_left: usize::MAX,
                 now_ms,
+                evicts: true,
             };
             self.trim_broadcasts(&mut cut, protected_end, counts);
+        }
+    }
+
+    /// Which copies in memory count as broadcasts. Without marks, any does: the last holders of a message could not tell it from others.
+    fn droppable(&self) -> fn(&QueueEntry) -> bool {
+        if self.broadcasts_on_disk() > 0 || self.last().is_some_and(is_marked) {
+            is_for_crowd
+        } else {
+            |_| true
         }
     }
 }
@@ -117,9 +147,10 @@ fn is_shared_widely(copy: &QueueEntry) -> bool {
     (copy.message.as_ref()).is_some_and(|message| is_broadcast(message.holders()))
 }
 
-/// A message without the mark counts too: its other queues may have fallen behind later, or an older version has queued it.
-fn may_be_broadcast(copy: &QueueEntry) -> bool {
-    is_marked(copy) || is_shared_widely(copy)
+/// Too many queues hold it for an ordinary chunk. It may lack the mark: they have fallen behind later, or an older version has queued it.
+fn is_for_crowd(copy: &QueueEntry) -> bool {
+    is_marked(copy)
+        || (copy.message.as_ref()).is_some_and(|message| message.holders() > HOLDERS_MAX)
 }
 
 fn is_marked(copy: &QueueEntry) -> bool {

@@ -59,7 +59,6 @@ impl Chunk {
             ChunkSummary::default(),
             Vec::new(),
         );
-        summary.is_broadcast = true;
         for copy in copies {
             let stored = copy
                 .message
@@ -75,7 +74,6 @@ impl Chunk {
             }
             summary.copies += 1;
             summary.bytes += stored.held_bytes();
-            summary.is_broadcast &= stored.is_broadcast();
             summary.has_retained |= message.retain_index != 0;
             for part in [&message.topic, &message.properties, &message.payload] {
                 summary.digest =
@@ -202,7 +200,7 @@ impl Chunk {
         }
     }
 
-    /// Its bytes if it has only broadcasts, or else 0.
+    /// Its bytes if it counts as broadcasts, or else 0.
     pub(super) fn broadcast_bytes(&self) -> u64 {
         self.summary.bytes * u64::from(self.summary.is_broadcast)
     }

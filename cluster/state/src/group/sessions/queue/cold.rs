@@ -24,7 +24,7 @@ pub(super) struct Cold {
     /// Never empty between two changes of the queue.
     pub segments: VecDeque<Segment>,
     pub in_chunks: Size,
-    /// The bytes of the chunks that have only broadcasts.
+    /// The bytes of the chunks that count as broadcasts.
     pub broadcast_bytes: u64,
     pub in_runs: Size,
     /// The part of `in_runs` that payload files cannot take.

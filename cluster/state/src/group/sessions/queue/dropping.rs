@@ -191,12 +191,15 @@ impl Queue {
             copies: u64::MAX,
             bytes: cut.bytes,
         };
+        let before = self.len();
         loop {
             self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
             let number = self.first_free(0).run;
+            // A short memory may never load the first chunk. This queue would then stay the largest, and no cut would reach the others.
+            let is_stuck = cut.evicts && self.len() == before && number < self.tail_number();
             if cut.copies_left == 0 {
                 return;
-            } else if self.is_packed(number) && self.counted().exceeds(limit) {
+            } else if (self.is_packed(number) || is_stuck) && self.counted().exceeds(limit) {
                 // Reading a part of it back would cost a write for each of very many queues.
                 self.drop_chunk(number, counts);
             } else if !self.drop_chunk_beyond(limit, counts) {

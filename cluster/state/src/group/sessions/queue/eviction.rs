@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_proto::{ChunkSummary, PackRule, SpillRule};
 
-use super::broadcasts::Mix;
 use super::chunk::PACKED_MEMORY_BYTES;
 use super::paging::Cost;
 use super::{Chunk, Demand, Queue, Size, bytes_of, fits_chunk};
@@ -72,6 +71,11 @@ impl Queue {
         let jobs_end = jobs.last().map_or(0, |(end, _)| end);
         let staying = self.staying(demand, rule, reader_bytes).max(jobs_end);
         let free = self.first_free(demand.protected_end);
+        let spare_percent = if demand.drops_old {
+            packs.spare_percent
+        } else {
+            packs.free_percent
+        };
         let mut found = Vec::new();
         for run in 0..=self.tail_number() {
             let (copies, mut start) = (self.run(run), if run == 0 { staying } else { 0 });
@@ -83,8 +87,7 @@ impl Queue {
                     count => count,
                 };
                 let next = copies.iter_from(start).take(count);
-                let mut mix = Mix::default();
-                for copy in next.take_while(|copy| fits_chunk(copy) && mix.admits(copy)) {
+                for copy in next.take_while(|copy| fits_chunk(copy)) {
                     copy.message.iter().for_each(|message| cost.add(message));
                     size = size + Size::one(bytes_of(copy));
                     if size.reaches(limit) {
@@ -93,7 +96,7 @@ impl Queue {
                 }
                 let places = start..start + size.copies as usize;
                 start = places.end.max(start + 1);
-                if is_worth_evicting(cost, packs) {
+                if is_worth_evicting(cost, spare_percent) {
                     let freed_bytes = cost.in_memory;
                     found.push(Stretch {
                         run,
@@ -135,9 +138,12 @@ impl Queue {
     }
 
     /// Fails if a payload cannot be read from its file.
-    pub fn encode(&self, stretch: &Stretch) -> io::Result<(Bytes, ChunkSummary)> {
+    pub fn encode(&self, stretch: &Stretch, rule: SpillRule) -> io::Result<(Bytes, ChunkSummary)> {
         let copies = self.run(stretch.run).iter_from(stretch.places.start);
-        Chunk::encode(copies.take(stretch.places.len()), std::iter::empty())
+        let copies = copies.take(stretch.places.len());
+        let (data, mut summary) = Chunk::encode(copies.clone(), std::iter::empty())?;
+        summary.is_broadcast = self.are_broadcasts(copies, rule);
+        Ok((data, summary))
     }
 
     /// Replaces a stretch by the chunk that was encoded from it.
@@ -172,8 +178,8 @@ impl Queue {
 }
 
 /// The summary of the chunk must take at most half of the memory that it frees, and the disk must have room for a broadcast.
-fn is_worth_evicting(cost: Cost, packs: PackRule) -> bool {
-    let spare_bytes = cost.in_memory.saturating_mul(packs.spare_percent.into()) / 100;
+fn is_worth_evicting(cost: Cost, spare_percent: u32) -> bool {
+    let spare_bytes = cost.in_memory.saturating_mul(spare_percent.into()) / 100;
     cost.in_memory >= 2 * PACKED_MEMORY_BYTES as u64
         && (cost.is_free() || BacklogSum::counted(cost.in_chunk) <= spare_bytes)
 }

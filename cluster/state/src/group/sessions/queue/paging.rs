@@ -33,6 +33,8 @@ pub struct Demand {
     pub may_load: bool,
     /// Expired copies may leave the chunks. That renumbers the later copies.
     pub may_expire: bool,
+    /// A cut can make room for later chunks.
+    pub drops_old: bool,
 }
 
 /// A number names a chunk, and a place is one in the tail.

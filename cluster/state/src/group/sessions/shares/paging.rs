@@ -97,6 +97,7 @@ impl Share {
             has_reader: self.is_read(),
             may_load: self.may_load(rule, now_ms),
             may_expire: true,
+            drops_old: self.limits.overflow() == Overflow::DropOld,
         }
     }
 

@@ -23,6 +23,8 @@ const NEW_PART: u64 = 3;
 const SHRINKING_MAX: u32 = 8;
 /// They shrink so that about this many messages stay in memory at most. A step may visit them all.
 const OWNED_MAX: u32 = 32_768;
+/// In a short memory, a new chunk has up to this part of the parked messages.
+const GROWTH_PART: u32 = 4;
 
 /// A number is the place of a parked chunk.
 #[derive(Debug, Clone)]
@@ -92,8 +94,9 @@ impl Share {
 
     pub(super) fn is_search_due(&self, rule: SpillRule) -> bool {
         let waiting = self.returned.waiting().len() as u64;
-        let is_long =
-            self.queue.is_paged() || waiting >= rule.begin_copies.into() || is_short(rule);
+        let is_long = self.queue.is_paged()
+            || waiting >= rule.begin_copies.into()
+            || waiting_max(rule).is_some();
         let may_fill_chunk = || {
             (1..=waiting.min(self.new_waiting))
                 .contains(&self.parking_rule(rule).chunk_copies.into())
@@ -109,8 +112,10 @@ impl Share {
 
     /// Each busy owner has up to two chunks in memory: one to read, and one to fill. Together, they take half of what the rule allows.
     fn parking_rule(&self, mut rule: SpillRule) -> SpillRule {
-        if is_short(rule) {
-            rule.chunk_copies = rule.chunk_copies.div_ceil(SHRINKING_MAX);
+        if let Some(least) = waiting_max(rule) {
+            // The chunks grow with the backlog, so that a long one needs few files.
+            let copies = (self.queue.parked_size().copies as u32 / GROWTH_PART).max(least);
+            rule.chunk_copies = copies.min(rule.chunk_copies.div_ceil(SHRINKING_MAX));
         } else if self.has_affinity() {
             let busy = self.members.iter().filter(|one| is_full(one)).count() as u32;
             let copies =
@@ -256,7 +261,7 @@ impl Share {
     }
 }
 
-/// Tells whether evictions cannot keep the group within its memory. They take no waiting job, so those are parked early.
-fn is_short(rule: SpillRule) -> bool {
-    rule.packs.is_some_and(|packs| packs.waiting_max > 0)
+/// Set while evictions cannot keep the group within its memory. They take no waiting job, so those are parked from this number on.
+fn waiting_max(rule: SpillRule) -> Option<u32> {
+    Some(rule.packs?.waiting_max).filter(|max| *max > 0)
 }

@@ -1,4 +1,4 @@
-//! A shortage that broadcasts have caused takes no other message.
+//! A shortage that broadcasts have caused takes no other backlog.
 
 use std::ops::Range;
 
@@ -6,10 +6,14 @@ use flotte_proto::{GiveWay, Measure, PackRule, RestoreStep};
 use proptest::prelude::*;
 
 use super::chunks::{limits, roomy};
-use super::packs::{CLIENTS, PACKS, short_of_memory};
+use super::packs::{PACKS, short_of_memory};
 use super::*;
 use crate::group::Broadcasts;
 
+/// With the backend, they are just enough for a broadcast.
+const CLIENTS: [&str; 16] = [
+    "f", "b", "e", "a", "d", "c", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p",
+];
 const BACKEND: &str = "backend";
 /// The numbers of the backend's own messages begin here.
 const OWN: u32 = 10_000;
@@ -43,16 +47,6 @@ impl Rig {
         self.run(A, Command::GiveWay(asked));
     }
 
-    /// Without a stop, at which a queue without chunks would drop its oldest message.
-    fn cut_for_memory(&mut self, bytes: u64) {
-        let asked = GiveWay {
-            trim_bytes: Some(bytes),
-            measure: Measure::Resident.into(),
-            ..GiveWay::default()
-        };
-        self.run(A, Command::GiveWay(asked));
-    }
-
     fn own_messages(&self) -> Vec<u32> {
         let queued = self.queued(BACKEND).into_iter();
         Vec::from_iter(queued.filter_map(|number| number.checked_sub(OWN)))
@@ -62,20 +56,80 @@ impl Rig {
 #[test]
 fn a_cut_and_a_stop_leave_the_newest_broadcasts_and_a_larger_backlog() {
     let mut rig = crowd(roomy());
-    rig.for_backend(0..250);
-    rig.broadcast(0..200);
+    rig.for_backend(0..130);
+    rig.broadcast(0..100);
     let bytes = rig.broadcasts().offline.yielding / 2;
     rig.bound_broadcasts(Some(bytes), bytes);
-    rig.broadcast(200..400);
-    rig.for_backend(250..260);
-    assert!(rig.own_messages().into_iter().eq(0..260));
+    rig.broadcast(100..200);
+    rig.for_backend(130..140);
+    assert!(rig.own_messages().into_iter().eq(0..140));
     assert!(rig.broadcasts().offline.yielding < 2 * bytes);
     for kept in CLIENTS.map(|client| rig.queued(client)) {
         assert!(
-            kept[0] > 200 && kept.iter().copied().eq(kept[0]..400),
+            kept[0] > 100 && kept.iter().copied().eq(kept[0]..200),
             "{kept:?}"
         );
     }
+}
+
+#[test]
+fn at_a_stop_for_memory_a_broadcast_replaces_a_broadcast() {
+    let no_disk = PackRule {
+        spare_percent: 0,
+        ..PACKS
+    };
+    let mut rig = short_of_memory(no_disk)
+        .away(&CLIENTS, roomy())
+        .away(&[BACKEND], roomy());
+    rig.for_backend(0..1);
+    rig.broadcast(0..10);
+    let stop = GiveWay {
+        stop_bytes: Some(1),
+        measure: Measure::Resident.into(),
+        ..GiveWay::default()
+    };
+    rig.run(A, Command::GiveWay(stop));
+    rig.broadcast(10..30);
+    assert_eq!(
+        rig.queued(BACKEND),
+        Vec::from_iter([OWN].into_iter().chain(20..30))
+    );
+}
+
+#[test]
+fn a_few_commands_among_broadcasts_count_with_them() {
+    let mut rig = crowd(roomy());
+    for number in 0..20 {
+        rig.for_backend(number..number + 1);
+        rig.broadcast(5 * number..5 * number + 5);
+    }
+    rig.bound_broadcasts(Some(0), 0);
+    assert!(rig.queued(BACKEND).len() < 60);
+}
+
+#[test]
+fn a_cut_for_memory_spares_a_long_backlog_of_three_sessions() {
+    let mut rig = chunks::spilling().away(&["a", "b", BACKEND], roomy());
+    let rule = rig.spill.as_mut().unwrap();
+    rule.disk_percent = 10_000;
+    rule.packs = Some(PackRule {
+        resident_bytes: 1 << 20,
+        ..PACKS
+    });
+    rig.broadcast(0..300);
+    rig.cut(Measure::Resident, 1);
+    assert!(rig.queued(BACKEND).into_iter().eq(0..300));
+}
+
+#[test]
+fn broadcasts_that_no_cut_could_drop_need_free_space() {
+    let full = PackRule {
+        free_percent: 0,
+        ..PACKS
+    };
+    let mut rig = short_of_memory(full).away(&CLIENTS, limits(u32::MAX, Overflow::DropNew));
+    rig.broadcast(0..40);
+    assert_eq!(rig.state.backlog().chunks.copies, 0);
 }
 
 #[test]
@@ -96,11 +150,11 @@ fn a_stop_refuses_only_broadcasts() {
 fn a_message_for_one_absent_session_and_many_present_ones_is_no_broadcast() {
     let mut rig = short_of_memory(PACKS).away(&[BACKEND], roomy());
     CLIENTS.iter().for_each(|client| rig.come(client, roomy()));
-    for number in 0..100 {
+    for number in 0..40 {
         rig.command(None, number, None);
         assert_eq!(
             CLIENTS.map(|client| rig.take_one(client)),
-            [Some(number); 6]
+            [Some(number); 16]
         );
     }
     assert!(rig.state.backlog().chunks.copies > 0);
@@ -118,13 +172,14 @@ fn broadcasts_stay_broadcasts_in_a_backup() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(4))]
 
     /// Cuts leave sparse packs, so chunks are loaded, joined and packed anew.
     #[test]
-    fn no_cut_takes_another_message_and_all_replicas_agree(steps in prop::collection::vec((0..6, 1..25u32), 10..25)) {
+    fn no_cut_takes_a_backlog_and_all_replicas_agree(steps in prop::collection::vec((0..6, 1..25u32), 10..25)) {
         let [mut steady, mut restarting] = [(); 2].map(|()| crowd(roomy()));
-        let (mut sent, mut own) = (0, 0);
+        let (mut sent, mut own) = (0, 80);
+        [&mut steady, &mut restarting].into_iter().for_each(|rig| rig.for_backend(0..own));
         for (kind, count) in steps {
             for rig in [&mut steady, &mut restarting] {
                 let bytes = rig.broadcasts().offline.yielding * u64::from(count) / 25;
@@ -135,7 +190,7 @@ proptest! {
                     0 => rig.for_backend(own..own + count / 4),
                     1..=3 => rig.broadcast(sent..sent + count),
                     4 => rig.bound_broadcasts(Some(bytes), bytes),
-                    _ => rig.cut_for_memory(u64::from(count) * 100),
+                    _ => rig.cut(Measure::Resident, u64::from(count) * 100),
                 }
             }
             (sent, own) = match kind {

@@ -14,6 +14,7 @@ pub(super) const PACKS: PackRule = PackRule {
     join_from: 2,
     broadcast_bytes: 9_000,
     waiting_max: 0,
+    free_percent: 10_000,
 };
 
 /// No queue is long enough for a chunk of its own.
@@ -322,10 +323,32 @@ fn broadcasts_go_to_the_disk_last_and_a_cut_for_memory_leaves_the_newest() {
     (200..260).for_each(|number| rig.command(None, number, None));
     rig.cut(Measure::Resident, 5_000);
     for kept in CLIENTS.map(|client| rig.queued(client)) {
-        // Some old broadcasts share a chunk with the first messages.
-        let old = kept.len() as u32 - 21;
-        assert!((20..70).contains(&old), "{kept:?}");
-        assert!(kept.into_iter().eq((0..old).chain(239..260)));
+        // Dropping a chunk would free no memory.
+        assert!(
+            kept.starts_with(&Vec::from_iter(0..20)) && kept.len() < 240,
+            "{kept:?}"
+        );
+        assert!(kept.ends_with(&Vec::from_iter(239..260)), "{kept:?}");
+    }
+}
+
+#[test]
+fn a_cut_shrinks_a_queue_whose_first_chunk_no_memory_can_load() {
+    let mut rig = short_of_memory(PackRule {
+        resident_bytes: u64::MAX / 2,
+        ..PACKS
+    })
+    .fleet();
+    rig.spill.as_mut().unwrap().begin_copies = 48;
+    (0..70).for_each(|number| rig.command(Some("a"), number, None));
+    rig.spill.as_mut().unwrap().packs = Some(PackRule {
+        resident_bytes: 0,
+        ..PACKS
+    });
+    let largest = |rig: &Rig| rig.state.sessions().sizes(Measure::Whole).offline.yielding;
+    while let bytes @ 1.. = largest(&rig) {
+        rig.cut(Measure::Whole, bytes / 10 * 9);
+        assert!(largest(&rig) < bytes);
     }
 }
 

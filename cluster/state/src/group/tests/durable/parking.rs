@@ -114,6 +114,7 @@ fn few_jobs_for_an_offline_member_stay_in_a_short_memory() {
             waiting_max: 4,
             ..super::packs::PACKS
         });
+        team.publishers = PUBLISHERS;
         team.come(0);
         for _ in 0..200 {
             team.publish(1, None);
@@ -121,7 +122,10 @@ fn few_jobs_for_an_offline_member_stay_in_a_short_memory() {
             assert!(team.rig.state.backlog().copies < 40, "{strategy:?}");
         }
         assert_eq!(team.done[0].len(), 100, "{strategy:?}");
-        assert_eq!(team.catch_up(), odd(0), "{strategy:?}");
+        // Only the jobs of one publisher keep their order.
+        let mut got = [team.catch_up(), odd(0)];
+        (got.iter_mut()).for_each(|jobs| jobs.sort_by_key(|number| number % PUBLISHERS));
+        assert_eq!(got[0], got[1], "{strategy:?}");
     }
 }
 

@@ -100,7 +100,7 @@ fn bury(rig: &mut Rig, payload: u8) -> bool {
 fn advance_dead(rig: &mut Rig, command: AdvanceLane) {
     let command = AdvanceLane {
         lane: DEAD.into(),
-        limits: Some(chunks::limits(u32::MAX, Overflow::Refuse)),
+        limits: (command.limits).or(Some(chunks::limits(u32::MAX, Overflow::Refuse))),
         claim_bytes: u64::MAX,
         ..command
     };
@@ -129,6 +129,23 @@ fn dead_letters_go_to_the_disk_and_are_listed_from_any_place() {
     rig.cut(Measure::Whole, 1);
     assert!(!bury(&mut rig, 201));
     assert_eq!(rig.depth(DEAD), Some(201));
+}
+
+#[test]
+fn with_drop_old_a_short_disk_takes_the_oldest_dead_letters_and_refuses_none() {
+    let mut rig = with_dead_letters(0..200);
+    let drop_old = AdvanceLane {
+        limits: Some(chunks::roomy()),
+        ..AdvanceLane::default()
+    };
+    advance_dead(&mut rig, drop_old);
+    rig.cut(Measure::Whole, 15_000);
+    (200..250).for_each(|payload| assert!(bury(&mut rig, payload)));
+    let kept = Vec::from_iter(listed(&rig, 0).into_iter().map(|(_, payload)| payload));
+    assert!(
+        kept[0] > 80 && kept.iter().copied().eq(kept[0]..250),
+        "{kept:?}"
+    );
 }
 
 #[test]
