@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::health::is_recent;
-use super::{Answer, Head, Health, OUTAGE_LIKELY_FOR};
+use super::{Answer, Head, Health};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rule {
@@ -111,13 +111,8 @@ impl Rule {
 
     /// Witnesses then use all the time that they may take.
     fn or_searching(mut self, head: &Head, now: Instant) -> Self {
-        let wait = if head.fails_with_others {
-            OUTAGE_LIKELY_FOR
-        } else {
-            BAD_RUN_LIKELY_AFTER
-        };
-        let has_lasted = |since: Instant| now - since >= wait;
-        if head.alone_since.is_some_and(has_lasted) {
+        let has_lasted = |since: Instant| now - since >= BAD_RUN_LIKELY_AFTER;
+        if !head.fails_with_others && head.alone_since.is_some_and(has_lasted) {
             self.witnesses = REFUSED.witnesses;
         }
         self

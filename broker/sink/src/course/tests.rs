@@ -288,7 +288,7 @@ fn a_run_of_errors_from_a_whole_fleet_ends_in_minutes() {
         publishers: 5,
         ..Load::fleet(100, Duration::ZERO)
     };
-    let outcome = run(load, ms(180_000), choking(Answer::Failed, |one| one.1 < 50));
+    let outcome = run(load, ms(400_000), choking(Answer::Failed, |one| one.1 < 50));
     assert_eq!((outcome.dead.len(), outcome.stored.len()), (400, 400));
     assert!(outcome.is_in_order(load));
 }
