@@ -47,7 +47,7 @@ impl RestoredLanes {
         if self.learn(share).is_none()
             && let Some(lane) = share.lane.filter(|lane| !lane.home)
         {
-            return self.merges(&share.share, lane.count);
+            return self.merges(share, lane.count);
         }
         let lanes = self.known[&share.share];
         let record = |group| {
@@ -61,6 +61,7 @@ impl RestoredLanes {
                 group,
                 BackupShare {
                     lane,
+                    merged_lanes: 0,
                     ..share.clone()
                 },
             )
@@ -69,12 +70,11 @@ impl RestoredLanes {
     }
 
     /// The records that give a queue the room of the `count` lanes that it has in the file.
-    fn merges(&self, share: &Bytes, count: u32) -> Vec<(GroupId, BackupShare)> {
-        let lanes = self.known[share];
+    fn merges(&self, share: &BackupShare, count: u32) -> Vec<(GroupId, BackupShare)> {
+        let lanes = self.known[&share.share];
         let record = BackupShare {
-            share: share.clone(),
             merged_lanes: count / lanes.count.max(1),
-            ..BackupShare::default()
+            ..share.clone()
         };
         if record.merged_lanes < 2 || self.level < FeatureLevel::ADDED_LANES {
             return Vec::new();

@@ -330,7 +330,7 @@ pub(super) struct Cut {
     pub measure: Measure,
     pub copies_left: usize,
     pub now_ms: u64,
-    /// Evictions keep the queues within the memory.
+    /// As in [`Ceiling`].
     pub evicts: bool,
 }
 

@@ -74,10 +74,13 @@ impl Queue {
         // Dropping a long backlog would free almost no memory.
         let is_long = cut.measure == Measure::Resident
             && u64::from(self.undone) > LONG_FACTOR * self.resident_size().copies;
-        let may_drop = if is_long {
-            is_for_crowd
-        } else {
-            self.droppable()
+        let has_marks = self.broadcasts_on_disk() > 0 || self.last().is_some_and(is_marked);
+        let may_drop: fn(&QueueEntry) -> bool = match cut.measure {
+            // An enqueue gets here too, so holders must not count: see `drop_oldest_broadcast`.
+            Measure::Whole => is_marked,
+            Measure::Resident if is_long || has_marks => is_for_crowd,
+            // The last holders of a message could not tell it from others.
+            Measure::Resident => |_| true,
         };
         let mut from = self.first_free(protected_end);
         while is_wanted(self, cut) {
@@ -97,12 +100,17 @@ impl Queue {
         }
     }
 
-    /// Drops one unsent broadcast from the head, if there is any.
+    /// Drops one unsent copy from the head. A few other messages before the broadcasts stay. Only the marks decide, because the holders
+    /// of a message change while it is dropped from queue after queue, in an order that differs between replicas.
     pub fn drop_oldest_broadcast(&mut self, protected_end: u64, counts: &mut Counts) {
         let (from, before) = (self.first_free(protected_end), self.len());
-        self.drop_from(from, self.droppable(), counts, |queue| {
-            queue.len() == before
-        });
+        let early = self.copies.get(self.copies.len() / SAMPLES);
+        let may_drop: fn(&QueueEntry) -> bool = if early.is_some_and(is_marked) {
+            is_marked
+        } else {
+            |_| true
+        };
+        self.drop_from(from, may_drop, counts, |queue| queue.len() == before);
     }
 
     /// Drops the oldest chunk of broadcasts, if the others still have `bytes_max`. So a stopped queue keeps the newest ones.
@@ -130,15 +138,6 @@ impl Queue {
                 evicts: true,
             };
             self.trim_broadcasts(&mut cut, protected_end, counts);
-        }
-    }
-
-    /// Which copies in memory count as broadcasts. Without marks, any does: the last holders of a message could not tell it from others.
-    fn droppable(&self) -> fn(&QueueEntry) -> bool {
-        if self.broadcasts_on_disk() > 0 || self.last().is_some_and(is_marked) {
-            is_for_crowd
-        } else {
-            |_| true
         }
     }
 }
