@@ -3953,7 +3953,7 @@ pub struct StoredMessage {
     /// State time at which the message was enqueued.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
-    /// From feature level 11 on: more than 16 queues with a backlog have got the message at once.
+    /// From feature level 11 on: several queues with a backlog have got the message at once.
     #[prost(bool, tag = "5")]
     pub is_broadcast: bool,
     /// The size of a payload that follows as parts; 0 = the payload is in `message`.

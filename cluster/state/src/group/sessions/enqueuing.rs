@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::ceiling::Ceiling;
 use super::counts::Dropped;
-use super::queue::{HOLDERS_MAX, QueueEntry, Stage};
+use super::queue::{QueueEntry, Stage, is_broadcast};
 use super::{PayloadFiles, Session, SessionNo, Sessions, Stored, Sums};
 
 /// The recipients of a message.
@@ -163,13 +163,13 @@ impl Sessions {
         result
     }
 
-    /// Fewer queues get chunks of their own, like any long queue. Sessions that keep up do not count: they soon settle the message.
+    /// Sessions that keep up do not count: they soon settle the message.
     fn makes_broadcast(&self, matches: &[Match]) -> bool {
         let sessions = matches.iter().filter_map(|one| self.all.get(one.session));
-        let mut behind = sessions.filter(|one| one.has_backlog());
+        let behind = (1..).zip(sessions.filter(|one| one.has_backlog()));
         self.level >= FeatureLevel::PACKS
-            && matches.len() as u64 > HOLDERS_MAX
-            && behind.nth(HOLDERS_MAX as usize).is_some()
+            && is_broadcast(matches.len() as u64)
+            && behind.map(|(count, _)| count).any(is_broadcast)
     }
 
     /// Tells whether a connected session gets a QoS 0 copy from its queue, and has room. That holds for the `owner` of a device

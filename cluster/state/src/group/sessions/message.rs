@@ -30,7 +30,7 @@ const RECORD_BYTES: u64 = 32;
 const SHARED: u8 = 1;
 /// The message comes from a chunk, so only one queue holds it.
 const LOADED: u8 = 2;
-/// Very many queues with a backlog have got the message at once. This mark never changes.
+/// Several queues with a backlog have got the message at once. This mark never changes.
 const BROADCAST: u8 = 4;
 /// No valid message has these properties.
 const LOST: &[u8] = &[0xFF];

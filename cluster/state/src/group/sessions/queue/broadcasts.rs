@@ -1,5 +1,5 @@
 //! The broadcasts in one queue. In memory, all queues share such a message. On the disk, each has its own copy, so many short queues
-//! can fill it. A shortage that broadcasts have caused therefore drops only broadcasts, wherever they stand in a queue.
+//! can fill it. A shortage that broadcasts have caused therefore drops broadcasts, and spares other backlogs.
 
 use flotte_proto::{Measure, SpillRule};
 
@@ -9,6 +9,8 @@ use crate::group::sessions::ceiling::Cut;
 
 /// So many copies of a run tell whether it holds broadcasts.
 const SAMPLES: usize = 8;
+/// Other messages may be this part of a chunk of broadcasts.
+const OTHER_PART: u64 = 8;
 /// A backlog is long if it has this many times the copies that it holds in memory.
 const LONG_FACTOR: u64 = 16;
 
@@ -18,8 +20,8 @@ pub fn is_broadcast(holders: u64) -> bool {
 }
 
 impl Queue {
-    /// Tells whether a new chunk of these copies counts as broadcasts. A cut drops it whole. So it may have other messages only if they
-    /// are the smaller part, and the queue has no backlog of its own.
+    /// Tells whether a new chunk of these copies counts as broadcasts. A cut drops it whole, so it may have only a few other messages.
+    /// A queue that has a backlog of its own on the disk counts by itself.
     pub(super) fn are_broadcasts<'a>(
         &self,
         copies: impl Iterator<Item = &'a QueueEntry>,
@@ -35,7 +37,7 @@ impl Queue {
         }
         let backlog =
             (self.cold.as_ref()).map_or(0, |cold| cold.in_chunks.bytes - cold.broadcast_bytes);
-        others == 0 || others < marked && backlog + others < Demand::reserve(rule).bytes
+        others * OTHER_PART <= others + marked && backlog < Demand::reserve(rule).bytes
     }
 
     /// The size of the chunks that count as broadcasts, without those that may have been sent.
@@ -78,7 +80,8 @@ impl Queue {
         let may_drop: fn(&QueueEntry) -> bool = match cut.measure {
             // An enqueue gets here too, so holders must not count: see `drop_oldest_broadcast`.
             Measure::Whole => is_marked,
-            Measure::Resident if is_long || has_marks => is_for_crowd,
+            Measure::Resident if is_long => fits_no_chunk,
+            Measure::Resident if has_marks => |copy| is_marked(copy) || is_shared_widely(copy),
             // The last holders of a message could not tell it from others.
             Measure::Resident => |_| true,
         };
@@ -100,12 +103,12 @@ impl Queue {
         }
     }
 
-    /// Drops one unsent copy from the head. A few other messages before the broadcasts stay. Only the marks decide, because the holders
+    /// Drops one unsent copy from the head. If most are broadcasts, the others stay. Only the marks decide, because the holders
     /// of a message change while it is dropped from queue after queue, in an order that differs between replicas.
     pub fn drop_oldest_broadcast(&mut self, protected_end: u64, counts: &mut Counts) {
         let (from, before) = (self.first_free(protected_end), self.len());
-        let early = self.copies.get(self.copies.len() / SAMPLES);
-        let may_drop: fn(&QueueEntry) -> bool = if early.is_some_and(is_marked) {
+        let middle = self.copies.get(self.copies.len() / 2);
+        let may_drop: fn(&QueueEntry) -> bool = if middle.is_some_and(is_marked) {
             is_marked
         } else {
             |_| true
@@ -146,10 +149,9 @@ fn is_shared_widely(copy: &QueueEntry) -> bool {
     (copy.message.as_ref()).is_some_and(|message| is_broadcast(message.holders()))
 }
 
-/// Too many queues hold it for an ordinary chunk. It may lack the mark: they have fallen behind later, or an older version has queued it.
-fn is_for_crowd(copy: &QueueEntry) -> bool {
-    is_marked(copy)
-        || (copy.message.as_ref()).is_some_and(|message| message.holders() > HOLDERS_MAX)
+/// Too many queues hold it for an ordinary chunk.
+fn fits_no_chunk(copy: &QueueEntry) -> bool {
+    (copy.message.as_ref()).is_some_and(|message| message.holders() > HOLDERS_MAX)
 }
 
 fn is_marked(copy: &QueueEntry) -> bool {

@@ -6,14 +6,10 @@ use flotte_proto::{GiveWay, Measure, PackRule, RestoreStep};
 use proptest::prelude::*;
 
 use super::chunks::{limits, roomy};
-use super::packs::{PACKS, short_of_memory};
+use super::packs::{CLIENTS, PACKS, short_of_memory};
 use super::*;
 use crate::group::Broadcasts;
 
-/// With the backend, they are just enough for a broadcast.
-const CLIENTS: [&str; 16] = [
-    "f", "b", "e", "a", "d", "c", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p",
-];
 const BACKEND: &str = "backend";
 /// The numbers of the backend's own messages begin here.
 const OWN: u32 = 10_000;
@@ -99,9 +95,9 @@ fn at_a_stop_for_memory_a_broadcast_replaces_a_broadcast() {
 #[test]
 fn a_few_commands_among_broadcasts_count_with_them() {
     let mut rig = crowd(roomy());
-    for number in 0..20 {
+    for number in 0..10 {
         rig.for_backend(number..number + 1);
-        rig.broadcast(5 * number..5 * number + 5);
+        rig.broadcast(11 * number..11 * number + 11);
     }
     rig.bound_broadcasts(Some(0), 0);
     assert!(rig.queued(BACKEND).len() < 60);
@@ -154,7 +150,7 @@ fn a_message_for_one_absent_session_and_many_present_ones_is_no_broadcast() {
         rig.command(None, number, None);
         assert_eq!(
             CLIENTS.map(|client| rig.take_one(client)),
-            [Some(number); 16]
+            [Some(number); 6]
         );
     }
     assert!(rig.state.backlog().chunks.copies > 0);
@@ -172,7 +168,7 @@ fn broadcasts_stay_broadcasts_in_a_backup() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4))]
+    #![proptest_config(ProptestConfig::with_cases(12))]
 
     /// Cuts leave sparse packs, so chunks are loaded, joined and packed anew.
     #[test]

@@ -323,12 +323,11 @@ fn broadcasts_go_to_the_disk_last_and_a_cut_for_memory_leaves_the_newest() {
     (200..260).for_each(|number| rig.command(None, number, None));
     rig.cut(Measure::Resident, 5_000);
     for kept in CLIENTS.map(|client| rig.queued(client)) {
-        // Dropping a chunk would free no memory.
+        assert!(kept.starts_with(&Vec::from_iter(0..10)), "{kept:?}");
         assert!(
-            kept.starts_with(&Vec::from_iter(0..20)) && kept.len() < 240,
+            kept.len() < 130 && kept.ends_with(&Vec::from_iter(239..260)),
             "{kept:?}"
         );
-        assert!(kept.ends_with(&Vec::from_iter(239..260)), "{kept:?}");
     }
 }
 
