@@ -632,6 +632,9 @@ pub struct PackRule {
     /// Like `spare_percent`, for a queue that drops no old copies. Existing chunks do not count as free space for it.
     #[prost(uint32, tag = "7")]
     pub free_percent: u32,
+    /// No broadcast is evicted while the packs of the group have this size, as in `ChunkPlace.pack_bytes`.
+    #[prost(uint64, tag = "8")]
+    pub packs_max_bytes: u64,
 }
 /// The place of a chunk in a pack: a file that it shares with other chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -19,6 +19,8 @@ const ASKING: f64 = 6.0 / 8.0;
 const BROADCASTING: f64 = EVICTING * 1.4;
 /// They leave some memory unused then. So the disk must be able to hold as many of them as this part of the memory limit.
 const SPARE_PART: u64 = 4;
+/// They take the disk up to this part of its limit, with what has left their packs.
+const FLOODED: f64 = 1.5;
 /// Of what a group may hold, its readers divide this part. Its other queues go to the disk for them.
 const READERS_PART: u64 = 4;
 /// So many small chunks are joined, once all summaries take this part of the memory limit.
@@ -100,9 +102,21 @@ impl GroupMemory {
             broadcast_bytes: self.share(BROADCASTING),
             spare_percent: percent_beside(taken_bytes),
             free_percent: percent_beside(held.disk_bytes),
+            packs_max_bytes: self.packs_max_bytes(),
             join_from: JOIN_FROM * u32::from(is_crowded),
             waiting_max: WAITING_MAX * u32::from(is_over),
         }
+    }
+
+    /// A flood of broadcasts writes packs faster than cuts free them, so their size has a bound that holds between two measurements.
+    fn packs_max_bytes(self) -> u64 {
+        let Self { limits, held, .. } = self;
+        let waste_bytes = (held.chunks.pack_bytes).saturating_sub(held.chunks.packed_bytes);
+        let taken_bytes = held.disk_bytes + BacklogSum::counted(waste_bytes);
+        let free_bytes = ((limits.disk_bytes as f64 * FLOODED) as u64).saturating_sub(taken_bytes);
+        // Chunks count half against the disk limit.
+        let own_part = (free_bytes / self.groups.max(1) as u64).saturating_mul(2);
+        self.own.chunks.pack_bytes.saturating_add(own_part)
     }
 
     /// The resident bytes to which this node asks the group to shrink, if it must.

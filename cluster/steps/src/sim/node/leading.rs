@@ -98,6 +98,7 @@ impl Process {
                     join_from: 2,
                     broadcast_bytes: 1 << 10,
                     free_percent: 0,
+                    packs_max_bytes: u64::MAX,
                     waiting_max: 2 * u32::from(term % 4 == 0),
                 }),
             };

@@ -244,7 +244,16 @@ impl Sessions {
         packing.joining = Some(name);
     }
 
-    fn plan_stretches(&self, name: QueueName, packing: &mut Packing, packs: PackRule, now_ms: u64) {
+    fn plan_stretches(
+        &self,
+        name: QueueName,
+        packing: &mut Packing,
+        mut packs: PackRule,
+        now_ms: u64,
+    ) {
+        if self.counts.stored.chunks.pack_bytes >= packs.packs_max_bytes {
+            (packs.spare_percent, packs.free_percent) = (0, 0);
+        }
         let Some((queue, demand)) = self.queue_of(&name, now_ms) else {
             return;
         };

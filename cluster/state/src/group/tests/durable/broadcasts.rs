@@ -129,6 +129,22 @@ fn broadcasts_that_no_cut_could_drop_need_free_space() {
 }
 
 #[test]
+fn a_flood_writes_no_packs_beyond_their_bound() {
+    let bounded = PackRule {
+        packs_max_bytes: 50_000,
+        ..PACKS
+    };
+    let mut rig = short_of_memory(bounded).away(&CLIENTS, roomy());
+    rig.broadcast(0..200);
+    let held = rig.state.backlog();
+    assert!(
+        (50_000..100_000).contains(&held.chunks.pack_bytes),
+        "{held:?}"
+    );
+    assert!(held.pinned_bytes > PACKS.broadcast_bytes, "{held:?}");
+}
+
+#[test]
 fn a_stop_refuses_only_broadcasts() {
     let mut rig = crowd(limits(u32::MAX, Overflow::DropNew));
     rig.broadcast(0..100);

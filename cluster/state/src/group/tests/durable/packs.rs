@@ -15,6 +15,7 @@ pub(super) const PACKS: PackRule = PackRule {
     broadcast_bytes: 9_000,
     waiting_max: 0,
     free_percent: 10_000,
+    packs_max_bytes: u64::MAX,
 };
 
 /// No queue is long enough for a chunk of its own.
