@@ -161,8 +161,8 @@ pub fn stay_alive(
         .fallback(recovering);
     let site = Site {
         tls: access.tls.clone(),
-        direct: routes.clone(),
-        proxied: routes,
+        direct: routes.clone().into(),
+        proxied: routes.into(),
     };
     let open = move |stream, peer| https::open(stream, peer, site.clone());
     let stop = CancellationToken::new();

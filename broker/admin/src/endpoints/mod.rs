@@ -8,7 +8,6 @@ pub(crate) mod cluster;
 pub(crate) mod me;
 pub(crate) mod messages;
 pub(crate) mod monitoring;
-pub(crate) mod openapi;
 pub(crate) mod sinks;
 pub(crate) mod sparkplug;
 pub(crate) mod users;

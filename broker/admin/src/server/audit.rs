@@ -20,24 +20,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use super::route;
 use crate::erased;
 use crate::problem::problem;
 
 /// The name of a caller that has not proved who it is.
 pub(crate) const STRANGER: &str = "unknown";
-/// The bodies of these requests are logged, because they say what is changed. Other bodies may contain secrets or messages.
-const LOGGED_BODIES: [&str; 10] = [
-    "/api/v1/bans",
-    "/api/v1/cluster/join",
-    "/api/v1/cluster/leave",
-    "/api/v1/device-topics",
-    "/api/v1/drain",
-    "/api/v1/log",
-    "/api/v1/recover",
-    "/api/v1/roles",
-    "/api/v1/shares/lanes",
-    "/api/v1/traces",
-];
 /// Maximum characters of a path or body in a line.
 const SHOWN_CHARS_MAX: usize = 1_024;
 /// The interval between checks for refusals that were held back.
@@ -79,7 +67,12 @@ struct Pending {
 }
 
 /// Handles a request and writes its line. The request runs to its end even if the caller disconnects, so the line has the result.
-pub(crate) async fn recorded(caller: Caller, mut request: Request, next: Next) -> Response {
+pub(crate) async fn recorded(
+    caller: Caller,
+    shown: route::Audit,
+    mut request: Request,
+    next: Next,
+) -> Response {
     request.extensions_mut().insert(caller.clone());
     let target = request
         .uri()
@@ -92,7 +85,7 @@ pub(crate) async fn recorded(caller: Caller, mut request: Request, next: Next) -
         status: None,
     };
     let handled = erased::spawn(async move {
-        if LOGGED_BODIES.contains(&request.uri().path()) {
+        if shown == route::Audit::Body {
             // The server has already read the body, within its limit.
             let body = std::mem::take(request.body_mut());
             let body = to_bytes(body, usize::MAX).await.unwrap_or_default();

@@ -1,13 +1,11 @@
-//! Decides who may send a request, before it is routed. The decision uses only the method and the path, so a new route is
-//! protected without any further code. Every change and every refusal goes to the audit log.
+//! Decides who may send a request, by the access that its route declares. Every change and every refusal goes to the audit log.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use flotte_api::me::Me;
@@ -15,14 +13,11 @@ use flotte_auth::admin::TokensFile;
 use flotte_auth::admin::tokens::{Invalid, Name, Role};
 
 use super::audit::{self, Audit, Caller};
+use super::route::Access;
+use super::routing::{Routes, Rules, Table};
 use super::{live_token, origin_guard, page};
 use crate::context::Context;
 use crate::problem::problem;
-
-/// Anybody may read these paths, under any host name: load balancers and Prometheus do.
-const MONITORING: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
-/// Even reading below these paths needs an operator.
-const OPERATORS_ONLY: [&str; 3] = ["/api/v1/backup", "/api/v1/restore", "/api/v1/recover"];
 
 /// Who may use the API at the port or the socket.
 pub(crate) enum Policy {
@@ -41,6 +36,7 @@ pub(crate) enum Policy {
 /// The check in front of the routes.
 pub(crate) struct Gate {
     policy: Policy,
+    rules: Rules,
     context: Context,
     audit: Arc<Audit>,
 }
@@ -57,20 +53,23 @@ enum Denial {
 }
 
 impl Gate {
-    /// Puts a gate in front of all `routes`, including their fallback.
+    /// Puts a gate in front of all routes, including their fallback.
     pub(crate) fn before(
-        routes: Router<Context>,
+        table: Table,
         policy: Policy,
         context: &Context,
         audit: &Arc<Audit>,
-    ) -> Router {
+    ) -> Routes {
+        let (router, rules) = table.finish();
         let gate = Arc::new(Gate {
             policy,
+            rules: rules.clone(),
             context: context.clone(),
             audit: Arc::clone(audit),
         });
-        let routes = routes.with_state(context.clone());
-        routes.layer(from_fn_with_state(gate, pass))
+        let router = router.with_state(context.clone());
+        let router = router.layer(from_fn_with_state(gate, pass));
+        Routes { router, rules }
     }
 
     /// Returns who the caller is, for the audit log, and the caller's role if the request may pass.
@@ -122,7 +121,8 @@ impl Gate {
 }
 
 async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -> Response {
-    let Some(needed) = needed_role(request.method(), request.uri().path()) else {
+    let access = gate.rules.access(request.method(), request.uri().path());
+    let Some(needed) = access.role() else {
         return next.run(request).await;
     };
     let is_page = page::is_read(request.method(), request.uri().path());
@@ -138,9 +138,9 @@ async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -
     let from = request.extensions().get::<SocketAddr>().copied();
     gate.add_pass(&mut request);
     let caller = Caller { who, from };
-    match (verdict, needed) {
-        (Ok(_), Role::Viewer) => next.run(request).await,
-        (Ok(_), Role::Operator) => audit::recorded(caller, request, next).await,
+    match (verdict, access) {
+        (Ok(_), Access::Anybody | Access::Viewer) => next.run(request).await,
+        (Ok(_), Access::Operator(shown, _)) => audit::recorded(caller, shown, request, next).await,
         (Err(denial), _) => {
             gate.audit.refused(caller, &request, denial.label());
             match denial {
@@ -149,15 +149,6 @@ async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -
             }
         }
     }
-}
-
-/// The role that a request needs. `None` if anybody may send it.
-pub(crate) fn needed_role(method: &Method, path: &str) -> Option<Role> {
-    let reads = matches!(*method, Method::GET | Method::HEAD);
-    if !reads || OPERATORS_ONLY.iter().any(|part| path.starts_with(part)) {
-        return Some(Role::Operator);
-    }
-    (!MONITORING.contains(&path)).then_some(Role::Viewer)
 }
 
 /// The token of a request. Only a live view may bring it as a subprotocol.
@@ -230,25 +221,6 @@ impl IntoResponse for Denial {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_reading_is_open_to_viewers_and_only_monitoring_to_anybody() {
-        for (line, role) in [
-            ("GET /metrics", None),
-            ("HEAD /readyz", None),
-            ("GET /metrics/", Some(Role::Viewer)),
-            ("HEAD /api/v1/anything", Some(Role::Viewer)),
-            ("POST /healthz", Some(Role::Operator)),
-            ("OPTIONS /api/v1/status", Some(Role::Operator)),
-            ("PURGE /api/v1/anything", Some(Role::Operator)),
-            ("GET /api/v1/backup", Some(Role::Operator)),
-            ("HEAD /api/v1/restore/state", Some(Role::Operator)),
-            ("GET /api/v1/recover", Some(Role::Operator)),
-        ] {
-            let (method, path) = line.split_once(' ').unwrap();
-            assert_eq!(needed_role(&method.parse().unwrap(), path), role, "{line}");
-        }
-    }
 
     #[test]
     fn the_token_comes_from_exactly_one_bearer_header() {

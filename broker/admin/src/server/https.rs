@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
+use super::routing::Routes;
 use super::{Opened, Stream};
 use crate::problem::problem;
 
@@ -26,9 +27,9 @@ const WARN_EVERY: Duration = Duration::from_secs(3_600);
 #[derive(Clone)]
 pub(crate) struct Site {
     pub(crate) tls: Option<Arc<Tls>>,
-    pub(crate) direct: Router,
+    pub(crate) direct: Routes,
     /// The routes for a connection with a PROXY header.
-    pub(crate) proxied: Router,
+    pub(crate) proxied: Routes,
 }
 
 /// Runs the handshake if the port has TLS, and chooses the routes. `None` if the handshake fails.
@@ -54,9 +55,9 @@ pub(crate) async fn open(stream: TcpStream, peer: SocketAddr, site: Site) -> Opt
     if first != [HANDSHAKE] {
         let mut plain = Router::new().fallback(needs_tls);
         if is_proxied {
-            plain = plain.route("/readyz", get_service(routes));
+            plain = plain.route("/readyz", get_service(routes.router));
         }
-        return opened(Box::new(stream), plain);
+        return opened(Box::new(stream), plain.into());
     }
     // The handshake has several small writes. The connection still works if this option fails.
     let _ = stream.set_nodelay(true);

@@ -7,8 +7,10 @@ pub(crate) mod escape;
 pub(crate) mod gate;
 pub(crate) mod https;
 pub(crate) mod live_token;
+pub(crate) mod openapi;
 pub(crate) mod origin_guard;
 pub(crate) mod page;
+pub(crate) mod route;
 pub(crate) mod routing;
 
 use std::convert::Infallible;
@@ -43,6 +45,8 @@ use tower_service::Service as _;
 
 use crate::erased;
 use crate::problem::problem;
+use route::Transfer;
+use routing::Routes;
 
 /// Connection limit, enough for a few monitoring systems and operators. It is reduced if the open file limit is low.
 pub(crate) const CONNECTIONS_MAX: usize = 64;
@@ -52,10 +56,6 @@ const FIRST_REQUEST_MAX: Duration = Duration::from_secs(10);
 const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
 /// Size limit of a request body. The body is read before any check, so that a rejected caller receives the reason.
 const BODY_KIB_MAX: usize = 64;
-/// The paths whose requests or responses are streams of any size.
-const STREAMED: [&str; 2] = ["/api/v1/backup", "/api/v1/restore"];
-/// The paths whose handlers read a large body themselves, after the gate.
-const UPLOADED: [&str; 2] = ["/api/v1/publish", "/api/v1/user-batches"];
 
 /// A stream of any kind, so that the HTTP server is compiled once.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -67,7 +67,7 @@ pub(crate) struct Opened {
     pub(crate) stream: Box<dyn Stream>,
     /// Each request has it among its extensions. `None` at the unix socket.
     pub(crate) peer: Option<SocketAddr>,
-    pub(crate) routes: Router,
+    pub(crate) routes: Routes,
 }
 
 /// Serves until shutdown, then finishes the pending requests. A connection is never evicted while its request is processed. It
@@ -152,13 +152,16 @@ async fn run(
     .await;
 }
 
-async fn answer(request: Request, mut routes: Router, state: &Arc<IdleState>) -> Response {
-    if STREAMED.contains(&request.uri().path()) {
-        return answer_streamed(request, routes, Arc::clone(state)).await;
+async fn answer(request: Request, routes: Routes, state: &Arc<IdleState>) -> Response {
+    let Routes { router, rules } = routes;
+    match rules.transfer(request.method(), request.uri().path()) {
+        Transfer::Buffered => answer_buffered(request, router, state).await,
+        Transfer::Uploaded => answer_uploaded(request, router, state).await,
+        Transfer::Streamed => answer_streamed(request, router, Arc::clone(state)).await,
     }
-    if UPLOADED.contains(&request.uri().path()) {
-        return answer_uploaded(request, routes, state).await;
-    }
+}
+
+async fn answer_buffered(request: Request, mut routes: Router, state: &IdleState) -> Response {
     let (head, body) = request.into_parts();
     let body = match to_bytes(body, BODY_KIB_MAX << 10).await {
         Ok(body) => body,

@@ -34,7 +34,7 @@ use crate::erased;
 use crate::problem::problem;
 use crate::queries::{self, Answers, Scope};
 use crate::server::live_token::{Pass, items};
-use crate::server::routing::Endpoint;
+use crate::server::route::{Endpoint, buffered};
 
 const PROTOCOL: &str = "flotte.v1";
 /// The most viewers at the port, and again at the socket. It is reduced if the open file limit is low.
@@ -58,7 +58,7 @@ type Socket = WebSocketStream<TokioIo<Upgraded>>;
 pub(crate) fn endpoint() -> Endpoint {
     let permits = Arc::new(Semaphore::new(share(1, VIEWERS_MAX)));
     let open = move |context, query, request| open(Arc::clone(&permits), context, query, request);
-    Endpoint::new(open)
+    buffered(open)
 }
 
 async fn open(

@@ -32,7 +32,7 @@ use crate::context::Context;
 use crate::erased;
 use crate::problem::problem;
 use crate::server::audit::Summary;
-use crate::server::routing::Endpoint;
+use crate::server::route::{Endpoint, uploaded};
 
 /// The most messages on their way, including those whose requests have timed out.
 const PENDING_MAX: usize = 128;
@@ -63,7 +63,7 @@ pub(crate) fn endpoint() -> Endpoint {
     let handler = move |State(context): State<Context>, request: Request| {
         publish(context.shared, Arc::clone(&pending), request)
     };
-    Endpoint::new(handler)
+    uploaded(handler)
 }
 
 async fn publish(shared: Arc<Shared>, pending: Arc<Semaphore>, request: Request) -> Response {

@@ -1,21 +1,15 @@
-//! Serves the OpenAPI 3.1 document. [`operations`] lists the operations; their schemas and descriptions come from the types in
-//! `flotte_api`. `tests/api` checks the answers of real nodes against the document.
+//! Writes the OpenAPI 3.1 document of the routes. Its schemas and descriptions come from the types in `flotte_api`. `tests/api`
+//! checks the answers of real nodes against the document.
 
-mod operations;
-
-use std::sync::LazyLock;
-
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::http::StatusCode;
 use flotte_api::problem::Problem;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use crate::server::gate::needed_role;
+use super::route::{Access, Cost, Route, Subject};
 
-const BASE: &str = "/api/v1";
 const ABOUT: &str = "The admin API of Flotte, a clustered MQTT broker. Any node answers for the cluster. A list has `items` and \
     the cursor `next`, and names in `missing` each node that did not answer. Errors are problem documents (RFC 9457). Later \
     versions add operations and fields, and remove none.";
@@ -24,12 +18,7 @@ const COMMON_ERRORS: [u16; 3] = [400, 401, 403];
 /// The further errors of an operation with a JSON body.
 const BODY_ERRORS: [u16; 3] = [413, 415, 422];
 
-pub(crate) async fn serve() -> impl IntoResponse {
-    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
-    ([(header::CONTENT_TYPE, "application/json")], TEXT.as_str())
-}
-
-pub(crate) fn document() -> Value {
+pub(crate) fn document(subjects: &[Subject]) -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
         settings.meta_schema = None;
@@ -39,10 +28,17 @@ pub(crate) fn document() -> Value {
     let mut api = Document {
         answers: settings.for_serialize().into_generator(),
         requests: inlined.for_deserialize().into_generator(),
-        tags: Vec::new(),
         paths: json!({}),
     };
-    operations::describe(&mut api);
+    for subject in subjects {
+        subject
+            .routes
+            .iter()
+            .for_each(|route| api.add(subject, route));
+    }
+    let tags = subjects
+        .iter()
+        .map(|one| json!({ "name": one.name, "description": one.about }));
     let about_token =
         "Made by `flotte token new`. Only a port with `admin.tokens_file` asks for one.";
     json!({
@@ -54,7 +50,7 @@ pub(crate) fn document() -> Value {
             "license": { "name": "Apache-2.0 OR MIT", "identifier": env!("CARGO_PKG_LICENSE") },
         },
         "security": [{ "token": [] }, {}],
-        "tags": api.tags,
+        "tags": Vec::from_iter(tags),
         "paths": api.paths,
         "components": {
             "schemas": api.answers.take_definitions(true),
@@ -76,47 +72,47 @@ struct Document {
     answers: SchemaGenerator,
     /// Writes the schemas of requests in place. They cannot share those of answers, because other fields are required.
     requests: SchemaGenerator,
-    tags: Vec<Value>,
     paths: Value,
 }
 
 impl Document {
-    /// The following operations belong to this tag.
-    fn tag(&mut self, name: &str, about: &str) {
-        self.tags
-            .push(json!({ "name": name, "description": about }));
-    }
-
-    /// Adds an operation. `request` is a method and a path, such as `GET /clients/{id}`.
-    fn add(&mut self, request: &str, id: &str, summary: &str) -> Operation<'_> {
-        let (method, path) = request.split_once(' ').expect("a method and a path");
-        let path = format!("{BASE}{path}");
-        let role = needed_role(&method.parse().expect("a method"), &path);
+    fn add(&mut self, subject: &Subject, route: &Route) {
+        let (method, path) = route.method_and_path();
         let mut parameters = Vec::new();
         if let Some(name) = path.split(['{', '}']).nth(1) {
             let schema = json!({ "type": "string", "minLength": 1 });
             let about = "Percent-encoded.";
             parameters.push(json!({ "name": name, "in": "path", "required": true, "schema": schema, "description": about }));
         }
-        let json = &mut self.paths[path][method.to_lowercase()];
+        let json = &mut self.paths[path][method.as_str().to_lowercase()];
+        let mut about = String::from_iter(
+            route
+                .access
+                .role()
+                .map(|role| format!("Needs the role {role}.")),
+        );
         *json = json!({
-            "operationId": id,
-            "summary": summary,
-            "description": role.map(|role| format!("Needs the role {role}.")),
-            "tags": [self.tags.last().map(|tag| &tag["name"])],
+            "operationId": route.id,
+            "summary": route.summary,
+            "tags": [subject.name],
             "parameters": parameters,
         });
+        if let Access::Operator(_, Cost::Has { what, command }) = route.access {
+            about += &format!(" {what}. `flotte ctl {command}` says so first.");
+            json["x-cost"] = json!({ "what": what, "command": command });
+        }
+        json["description"] = about.into();
         let operation = Operation {
             answers: &mut self.answers,
             requests: &mut self.requests,
             json,
         };
-        operation.errors(&COMMON_ERRORS)
+        (route.schema)(operation.errors(&COMMON_ERRORS));
     }
 }
 
 /// An operation under construction.
-struct Operation<'a> {
+pub(crate) struct Operation<'a> {
     answers: &'a mut SchemaGenerator,
     requests: &'a mut SchemaGenerator,
     json: &'a mut Value,
@@ -124,7 +120,7 @@ struct Operation<'a> {
 
 impl Operation<'_> {
     /// Each field of `T` is a parameter in the query.
-    fn query<T: JsonSchema>(self) -> Self {
+    pub(crate) fn query<T: JsonSchema>(self) -> Self {
         let schema = self.requests.root_schema_for::<T>();
         self.parameters(schema.to_value())
     }
@@ -143,7 +139,7 @@ impl Operation<'_> {
         self
     }
 
-    fn body<T: JsonSchema>(self) -> Self {
+    pub(crate) fn body<T: JsonSchema>(self) -> Self {
         let schema = self.requests.root_schema_for::<T>();
         self.body_json(&schema)
     }
@@ -154,22 +150,27 @@ impl Operation<'_> {
         self.errors(&BODY_ERRORS)
     }
 
-    fn body_file(self) -> Self {
+    pub(crate) fn body_file(self) -> Self {
         let content = json!({ "application/octet-stream": {} });
         self.json["requestBody"] = json!({ "required": true, "content": content });
         self
     }
 
     /// Answers with 200 and a `T`.
-    fn ok<T: JsonSchema>(self) -> Self {
+    pub(crate) fn ok<T: JsonSchema>(self) -> Self {
         self.answer::<T>(200, "OK")
     }
 
-    fn answer<T: JsonSchema>(self, status: u16, about: &str) -> Self {
+    pub(crate) fn answer<T: JsonSchema>(self, status: u16, about: &str) -> Self {
         self.answer_as::<T>(status, about, "application/json")
     }
 
-    fn answer_as<T: JsonSchema>(self, status: u16, about: &str, media_type: &str) -> Self {
+    pub(crate) fn answer_as<T: JsonSchema>(
+        self,
+        status: u16,
+        about: &str,
+        media_type: &str,
+    ) -> Self {
         let schema = self.answers.subschema_for::<T>();
         self.content(status, about, media_type, &schema)
     }
@@ -179,25 +180,25 @@ impl Operation<'_> {
         self.response(status, json!({ "description": about, "content": content }))
     }
 
-    fn answer_file(self, about: &str) -> Self {
+    pub(crate) fn answer_file(self, about: &str) -> Self {
         let content = json!({ "application/octet-stream": {} });
         self.response(200, json!({ "description": about, "content": content }))
     }
 
     /// Answers with 204.
-    fn done(self) -> Self {
+    pub(crate) fn done(self) -> Self {
         self.response(204, json!({ "description": "Done" }))
     }
 
     /// Switches to WebSocket. OpenAPI cannot describe frames, so the schema of `T` is only named.
-    fn frames<T: JsonSchema>(self) -> Self {
+    pub(crate) fn frames<T: JsonSchema>(self) -> Self {
         self.answers.subschema_for::<T>();
         let about = format!("A WebSocket. Each text frame is a `{}`.", T::schema_name());
         self.response(101, json!({ "description": about }))
     }
 
     /// Answers with a problem document under each of these statuses.
-    fn errors(self, statuses: &[u16]) -> Self {
+    pub(crate) fn errors(self, statuses: &[u16]) -> Self {
         statuses.iter().fold(self, |operation, status| {
             let known = StatusCode::from_u16(*status).ok();
             let about = known.and_then(|status| status.canonical_reason());

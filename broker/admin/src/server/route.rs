@@ -1,0 +1,135 @@
+//! What a route declares. No field has a default, so whoever adds a route decides each of them.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::http::Method;
+use axum::response::Response;
+use flotte_auth::admin::tokens::Role;
+use futures::future::BoxFuture;
+
+use super::openapi::Operation;
+use crate::context::Context;
+
+/// The paths of the API begin with this.
+pub(crate) const BASE: &str = "/api/v1";
+
+/// Routes that belong together. The OpenAPI document calls this a tag.
+pub(crate) struct Subject {
+    pub name: &'static str,
+    pub about: &'static str,
+    pub routes: Vec<Route>,
+}
+
+pub(crate) struct Route {
+    /// A method and a path below [`BASE`], such as `GET /clients/{id}`.
+    pub request: &'static str,
+    /// The name of the operation in generated clients.
+    pub id: &'static str,
+    pub summary: &'static str,
+    pub handler: Endpoint,
+    pub access: Access,
+    /// Describes the request and the answers.
+    pub schema: fn(Operation<'_>) -> Operation<'_>,
+}
+
+/// Who may send a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Access {
+    /// Without a token, and under any host name: load balancers and Prometheus.
+    Anybody,
+    Viewer,
+    /// The request leaves a line in the audit log.
+    Operator(Audit, Cost),
+}
+
+/// What the audit line shows of a request, beside its method, path and query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audit {
+    /// Nothing more. The request has no body, or a file.
+    Target,
+    Body,
+    /// The body may hold a secret or a message, so the handler gives a [`Summary`](super::audit::Summary).
+    Summary,
+}
+
+/// Whether a request may delete data, weaken the cluster, let somebody in, or be impossible to undo.
+#[derive(Clone, Copy)]
+pub(crate) enum Cost {
+    Free,
+    Has {
+        /// A sentence without its full stop.
+        what: &'static str,
+        /// The command of `flotte ctl` that names the figures, and asks before it sends the request.
+        command: &'static str,
+    },
+}
+
+/// How the server passes on the body of a request and of its answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transfer {
+    /// The server reads the whole request first.
+    Buffered,
+    /// The handler reads a large request itself, after the gate.
+    Uploaded,
+    /// The request or the answer is a stream of any size.
+    Streamed,
+}
+
+/// A handler with its type erased. Otherwise axum's stack of services is compiled once for each handler.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    pub transfer: Transfer,
+    call: Arc<dyn Fn(Request, Context) -> BoxFuture<'static, Response> + Send + Sync>,
+}
+
+impl Route {
+    /// The path begins with [`BASE`].
+    pub(crate) fn method_and_path(&self) -> (Method, String) {
+        let (method, path) = self.request.split_once(' ').expect("a method and a path");
+        (method.parse().expect("a method"), format!("{BASE}{path}"))
+    }
+}
+
+impl Access {
+    /// `None` if the request needs no role.
+    pub(crate) fn role(self) -> Option<Role> {
+        match self {
+            Access::Anybody => None,
+            Access::Viewer => Some(Role::Viewer),
+            Access::Operator(..) => Some(Role::Operator),
+        }
+    }
+}
+
+pub(crate) fn buffered<T: 'static>(handler: impl Handler<T, Context>) -> Endpoint {
+    Endpoint::new(Transfer::Buffered, handler)
+}
+
+pub(crate) fn uploaded<T: 'static>(handler: impl Handler<T, Context>) -> Endpoint {
+    Endpoint::new(Transfer::Uploaded, handler)
+}
+
+pub(crate) fn streamed<T: 'static>(handler: impl Handler<T, Context>) -> Endpoint {
+    Endpoint::new(Transfer::Streamed, handler)
+}
+
+impl Endpoint {
+    fn new<T: 'static>(transfer: Transfer, handler: impl Handler<T, Context>) -> Self {
+        Self {
+            transfer,
+            call: Arc::new(move |request, context| {
+                Box::pin(handler.clone().call(request, context))
+            }),
+        }
+    }
+}
+
+impl Handler<(), Context> for Endpoint {
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, request: Request, context: Context) -> Self::Future {
+        (self.call)(request, context)
+    }
+}
