@@ -154,7 +154,13 @@ pub fn stay_alive(
     let listener = TcpListener::from_std(port.socket().try_clone()?.into())?;
     let recovering = move || {
         let detail = detail.borrow().clone();
-        async move { problem::problem(StatusCode::SERVICE_UNAVAILABLE, "Recovering", &detail) }
+        async move {
+            problem::problem(
+                StatusCode::SERVICE_UNAVAILABLE,
+                problem::ErrorKind::Recovering,
+                &detail,
+            )
+        }
     };
     let routes: Router = Router::new()
         .route("/healthz", get(healthz))

@@ -3,6 +3,7 @@
 use axum::body::to_bytes;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+pub(crate) use flotte_api::problem::ErrorKind;
 use flotte_text::visible;
 use serde_json::json;
 
@@ -10,8 +11,8 @@ const MEDIA_TYPE: &str = "application/problem+json";
 const REJECTION_CHARS_MAX: usize = 1_000;
 
 /// A problem document.
-pub(crate) fn problem(status: StatusCode, title: &str, detail: &str) -> Response {
-    let body = json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
+pub(crate) fn problem(status: StatusCode, kind: ErrorKind, detail: &str) -> Response {
+    let body = json!({ "type": "about:blank", "kind": kind, "title": kind.title(), "status": status.as_u16(), "detail": detail });
     (
         status,
         [(header::CONTENT_TYPE, MEDIA_TYPE)],
@@ -24,7 +25,7 @@ pub(crate) fn problem(status: StatusCode, title: &str, detail: &str) -> Response
 pub(crate) async fn not_found(uri: Uri) -> Response {
     problem(
         StatusCode::NOT_FOUND,
-        "Not Found",
+        ErrorKind::NotServed,
         &format!("{} is not served here", uri.path()),
     )
 }
@@ -39,11 +40,11 @@ pub(crate) async fn from_rejection(answer: Response) -> Response {
     if status == StatusCode::METHOD_NOT_ALLOWED {
         let detail =
             "this path does not take this method: the header `Allow` names those that it takes";
-        return problem(status, "Method Not Allowed", detail);
+        return problem(status, ErrorKind::WrongMethod, detail);
     }
     let text = to_bytes(answer.into_body(), usize::MAX).await;
     let text = text.unwrap_or_default();
     // The text may quote the request.
     let detail = visible::cut(&String::from_utf8_lossy(&text), REJECTION_CHARS_MAX);
-    problem(status, "Invalid request", &detail)
+    problem(status, ErrorKind::InvalidRequest, &detail)
 }

@@ -8,21 +8,21 @@ use flotte_cluster::handle::Refused;
 use flotte_cluster::level::FeatureLevel;
 use flotte_core::state::Shared;
 
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// Tells why this node cannot change `things` now.
 pub(super) fn obstacle(shared: &Shared, things: &str, needed: FeatureLevel) -> Option<Response> {
     if !shared.cluster().lease().held() {
         let detail = "this node has no lease, so nothing was changed: ask another node, and see `flotte ctl status`";
         let status = StatusCode::SERVICE_UNAVAILABLE;
-        return Some(problem(status, "Not changed", detail));
+        return Some(problem(status, ErrorKind::NoLease, detail));
     }
     let level = shared.cluster().feature_level();
     (level < needed).then(|| {
         let detail = format!(
             "{things} need feature level {needed}, but some members support only {level}: upgrade them; `flotte ctl nodes` shows which"
         );
-        problem(StatusCode::CONFLICT, "Not yet", &detail)
+        problem(StatusCode::CONFLICT, ErrorKind::NeedsUpgrade, &detail)
     })
 }
 
@@ -36,14 +36,27 @@ pub(super) fn unconfirmed(refused: Refused) -> Response {
 
 pub(super) fn unconfirmed_because(status: StatusCode, why: &dyn Display) -> Response {
     let detail = format!("{why}, and the change may still take effect: repeat the request");
-    problem(status, "Not confirmed", &detail)
+    problem(status, ErrorKind::NotConfirmed, &detail)
 }
 
 pub(super) fn invalid(detail: &str) -> Response {
-    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
+    problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail)
 }
 
-pub(super) fn unknown(kind: &str, name: &str) -> Response {
-    let detail = format!("there is no {kind} {name:?}: `flotte ctl {kind}s` lists all");
-    problem(StatusCode::NOT_FOUND, &format!("Unknown {kind}"), &detail)
+/// What the cluster stores under a name.
+#[derive(Clone, Copy)]
+pub(super) enum Object {
+    User,
+    Role,
+    Sink,
+}
+
+pub(super) fn unknown(object: Object, name: &str) -> Response {
+    let (kind, noun) = match object {
+        Object::User => (ErrorKind::UnknownUser, "user"),
+        Object::Role => (ErrorKind::UnknownRole, "role"),
+        Object::Sink => (ErrorKind::UnknownSink, "sink"),
+    };
+    let detail = format!("there is no {noun} {name:?}: `flotte ctl {noun}s` lists all");
+    problem(StatusCode::NOT_FOUND, kind, &detail)
 }

@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use super::route;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// The name of a caller that has not proved who it is.
 pub(crate) const STRANGER: &str = "unknown";
@@ -100,7 +100,11 @@ pub(crate) async fn recorded(
     });
     handled.await.unwrap_or_else(|error| {
         let detail = error.to_string();
-        problem(StatusCode::INTERNAL_SERVER_ERROR, "Failed", &detail)
+        problem(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorKind::Failed,
+            &detail,
+        )
     })
 }
 

@@ -17,7 +17,7 @@ use super::route::Access;
 use super::routing::{Routes, Rules, Table};
 use super::{live_token, origin_guard, page};
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// Who may use the API at the port or the socket.
 pub(crate) enum Policy {
@@ -186,7 +186,7 @@ impl IntoResponse for Denial {
         let invalid = (StatusCode::UNAUTHORIZED, r#"Bearer error="invalid_token""#);
         let ((status, challenge), detail) = match self {
             Denial::Origin(refusal) => return refusal.into_response(),
-            Denial::NotServed(detail) => return problem(StatusCode::NOT_FOUND, "Not Found", detail),
+            Denial::NotServed(detail) => return problem(StatusCode::NOT_FOUND, ErrorKind::NotServed, detail),
             Denial::NoToken => (
                 (StatusCode::UNAUTHORIZED, r#"Bearer realm="flotte""#),
                 "this request needs a token: use `flotte ctl --url URL --token-file FILE`, or send `Authorization: Bearer TOKEN`"
@@ -209,12 +209,15 @@ impl IntoResponse for Denial {
                 format!("the token `{name}` has the role viewer, and this request needs the role operator"),
             ),
         };
-        let title = status.canonical_reason().unwrap_or_default();
+        let kind = match status {
+            StatusCode::FORBIDDEN => ErrorKind::Forbidden,
+            _ => ErrorKind::Unauthorized,
+        };
         let challenge = [(
             header::WWW_AUTHENTICATE,
             HeaderValue::from_static(challenge),
         )];
-        (challenge, problem(status, title, &detail)).into_response()
+        (challenge, problem(status, kind, &detail)).into_response()
     }
 }
 

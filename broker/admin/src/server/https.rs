@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::routing::Routes;
 use super::{Opened, Stream};
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 0x16;
@@ -68,7 +68,7 @@ pub(crate) async fn open(stream: TcpStream, peer: SocketAddr, site: Site) -> Opt
 
 async fn needs_tls() -> Response {
     let detail = "this port expects TLS: use https://";
-    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
+    problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail)
 }
 
 /// Exports when the certificate expires, and warns periodically once it has.

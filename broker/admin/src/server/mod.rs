@@ -44,7 +44,7 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service as _;
 
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use route::Transfer;
 use routing::Routes;
 
@@ -169,7 +169,11 @@ async fn answer_buffered(request: Request, mut routes: Router, state: &IdleState
             let detail = format!(
                 "the body of the request cannot be read, or is larger than {BODY_KIB_MAX} KiB: {error}"
             );
-            return problem(StatusCode::PAYLOAD_TOO_LARGE, "Invalid request", &detail);
+            return problem(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                ErrorKind::InvalidRequest,
+                &detail,
+            );
         }
     };
     state.set_busy();

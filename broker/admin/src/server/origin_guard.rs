@@ -10,7 +10,7 @@ use flotte_config::host::{Authority, Host, Origin};
 use flotte_text::visible::cut;
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// Maximum characters of a host or origin quoted in an error. No DNS name is longer.
 const SHOWN_CHARS_MAX: usize = 253;
@@ -117,7 +117,7 @@ impl IntoResponse for Refusal {
         let detail = match self {
             Refusal::Malformed(why) => {
                 let detail = format!("invalid HTTP request: {why}");
-                return problem(StatusCode::BAD_REQUEST, "Invalid request", &detail);
+                return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, &detail);
             }
             Refusal::Host(host) => format!(
                 "`{}` is not known as a name of this node. The API accepts localhost, IP addresses, the names of the nodes, and \
@@ -133,7 +133,7 @@ impl IntoResponse for Refusal {
                 )
             }
         };
-        problem(StatusCode::FORBIDDEN, "Forbidden", &detail)
+        problem(StatusCode::FORBIDDEN, ErrorKind::Forbidden, &detail)
     }
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::queries::{self, ANSWER_BYTES_MAX, ask_all};
 use crate::time::rfc3339;
@@ -36,7 +36,7 @@ pub(crate) async fn events(
 
 pub(crate) fn bad_cursor() -> Response {
     let detail = "`cursor` is not valid: pass `next` of the previous page unchanged";
-    problem(StatusCode::BAD_REQUEST, "Invalid request", detail)
+    problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail)
 }
 
 /// The latest `limit` events of a client in the whole cluster, newest first.

@@ -31,7 +31,7 @@ use tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use super::traces::parse_filter;
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::{self, Answers, Scope};
 use crate::server::live_token::{Pass, items};
 use crate::server::route::{Endpoint, buffered};
@@ -68,7 +68,7 @@ async fn open(
     mut request: Request,
 ) -> Response {
     if let Err(detail) = parse_filter("filter", &query.filter) {
-        return problem(StatusCode::BAD_REQUEST, "Invalid request", &detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, &detail);
     }
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let Some((upgrade, accepted)) = upgrade.zip(accept(request.headers())) else {
@@ -79,12 +79,16 @@ async fn open(
             (header::SEC_WEBSOCKET_VERSION, "13"),
         ];
         let status = StatusCode::UPGRADE_REQUIRED;
-        return (offer, problem(status, "Upgrade Required", detail)).into_response();
+        return (offer, problem(status, ErrorKind::NeedsWebSocket, detail)).into_response();
     };
     let Ok(permit) = permits.try_acquire_owned() else {
         counter!("flotte_live_views_refused_total").increment(1);
         let detail = "this node has too many live views: close one, or use another node";
-        return problem(StatusCode::TOO_MANY_REQUESTS, "Too many viewers", detail);
+        return problem(
+            StatusCode::TOO_MANY_REQUESTS,
+            ErrorKind::TooManyViewers,
+            detail,
+        );
     };
     let viewer = Viewer {
         context,

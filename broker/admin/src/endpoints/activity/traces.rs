@@ -18,7 +18,7 @@ use flotte_text::visible::cut;
 use super::events::bad_cursor;
 use super::local_traces::{DeleteTrace, ListTraces, ReadTrace, StartTrace, TracePart};
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::ask_all;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::time::rfc3339;
@@ -34,7 +34,7 @@ pub(crate) async fn start(State(context): State<Context>, Json(asked): Json<NewT
     let shared = &context.shared;
     let mut start = match checked(asked) {
         Ok(start) => start,
-        Err(detail) => return problem(StatusCode::BAD_REQUEST, "Invalid request", &detail),
+        Err(detail) => return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, &detail),
     };
     let (known, _) = all_traces(shared).await;
     let finished = known.iter().filter(|trace| !trace.running);
@@ -45,7 +45,7 @@ pub(crate) async fn start(State(context): State<Context>, Json(asked): Json<NewT
     if answers.given.is_empty() || answers.given.iter().any(|(_, has_capacity)| !has_capacity) {
         ask_all(shared, &DeleteTrace { id: trace.id }).await;
         let detail = format!("{TRACES_MAX} traces are running: delete one, or wait until it ends");
-        return problem(StatusCode::CONFLICT, "Too many traces", &detail);
+        return problem(StatusCode::CONFLICT, ErrorKind::TooManyTraces, &detail);
     }
     let location = [(header::LOCATION, format!("/api/v1/traces/{}", trace.id))];
     (StatusCode::CREATED, location, Json(trace)).into_response()
@@ -251,5 +251,5 @@ fn unknown(id: &str, missing: &[String]) -> Response {
     for why in missing {
         detail.push_str(&format!("; {why}"));
     }
-    problem(StatusCode::NOT_FOUND, "Unknown trace", &detail)
+    problem(StatusCode::NOT_FOUND, ErrorKind::UnknownTrace, &detail)
 }

@@ -13,7 +13,7 @@ use futures::stream;
 use tokio::time::sleep;
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// How long the caller gets to read the last record of a failed backup, which holds the reason. An error in the body discards what
 /// the server has not sent yet.
@@ -23,7 +23,7 @@ const REASON_WITHIN: Duration = Duration::from_secs(10);
 pub(crate) async fn backup(State(context): State<Context>) -> Response {
     let pieces = match context.shared.cluster().backup().await {
         Ok(pieces) => pieces,
-        Err(error) => return refusal("No backup", &error),
+        Err(error) => return refusal(ErrorKind::NoBackup, &error),
     };
     let state = (pieces, context.controls.stop);
     let pieces = stream::unfold(state, async |(mut pieces, stop)| {
@@ -41,7 +41,7 @@ pub(crate) async fn backup(State(context): State<Context>) -> Response {
 }
 
 /// The problem document for a backup or restore that fails before its answer begins.
-pub(crate) fn refusal(title: &str, error: &Error) -> Response {
+pub(crate) fn refusal(kind: ErrorKind, error: &Error) -> Response {
     let status = match error {
         Error::NotServing | Error::Group { .. } => StatusCode::SERVICE_UNAVAILABLE,
         Error::Level(_)
@@ -58,5 +58,5 @@ pub(crate) fn refusal(title: &str, error: &Error) -> Response {
         Error::DiskFull | Error::Copy(_) => StatusCode::INSUFFICIENT_STORAGE,
         Error::File(_) => StatusCode::BAD_REQUEST,
     };
-    problem(status, title, &error.to_string())
+    problem(status, kind, &error.to_string())
 }

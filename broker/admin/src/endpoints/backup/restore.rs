@@ -28,9 +28,8 @@ use tracing::{info, warn};
 use super::refusal;
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
-const REFUSED: &str = "Not restored";
 /// An upload that sends nothing for this long counts as ended.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Pieces of the upload that wait for the disk.
@@ -50,7 +49,7 @@ pub(crate) async fn check(
         restorer.check(id.unwrap_or(u64::MAX))?;
         Ok(restorer.is_unfinished())
     };
-    state(REFUSED, checked.await)
+    state(ErrorKind::NotRestored, checked.await)
 }
 
 pub(crate) async fn undo(State(context): State<Context>) -> Response {
@@ -63,13 +62,13 @@ pub(crate) async fn undo(State(context): State<Context>) -> Response {
         }
         Ok(unfinished)
     };
-    state("Not undone", undone.await)
+    state(ErrorKind::NotUndone, undone.await)
 }
 
-fn state(title: &str, unfinished: Result<bool, Error>) -> Response {
+fn state(kind: ErrorKind, unfinished: Result<bool, Error>) -> Response {
     match unfinished {
         Ok(unfinished) => Json(RestoreState { unfinished }).into_response(),
-        Err(error) => refusal(title, &error),
+        Err(error) => refusal(kind, &error),
     }
 }
 
@@ -87,14 +86,14 @@ pub(crate) async fn restore(
     };
     let (file, contents, over_limits, restorer) = match checked.await {
         Ok(checked) => checked,
-        Err(error) => return refusal(REFUSED, &error),
+        Err(error) => return refusal(ErrorKind::NotRestored, &error),
     };
     if !over_limits.is_empty() && !asked.over_limits {
         let detail = format!(
             "the backup exceeds limits of this node: {}. Raise them, or restore everything with `--over-limits`",
             over_limits.join("; ")
         );
-        return problem(StatusCode::CONFLICT, REFUSED, &detail);
+        return problem(StatusCode::CONFLICT, ErrorKind::NotRestored, &detail);
     }
     let (read, limits) = (
         Arc::new(AtomicU64::new(0)),

@@ -16,7 +16,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter, TopicName};
 use flotte_mqtt::{ClientId, QoS};
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::broadcast;
 
 pub(crate) async fn test(
@@ -35,7 +35,7 @@ pub(crate) async fn test(
     let here = subject_of(shared, &ask, query.ip).and_then(|who| decide(shared, &who, &ask));
     let mut here = match here {
         Ok(decision) => decision,
-        Err(why) => return problem(StatusCode::BAD_REQUEST, "Invalid test", &why),
+        Err(why) => return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidTest, &why),
     };
     let answers = broadcast(shared, ClientsAsk::AclTest(ask)).await;
     let mut given = answers.given.into_iter();

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::endpoints::changes::{obstacle, unconfirmed};
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::time::rfc3339;
@@ -44,7 +44,7 @@ pub(crate) async fn list(
     let after = match query.cursor.as_deref().map(target_of_cursor) {
         Some(None) => {
             let detail = "`cursor` must be `next` of the previous page";
-            return problem(StatusCode::BAD_REQUEST, "Invalid cursor", detail);
+            return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidCursor, detail);
         }
         after => after.flatten(),
     };
@@ -88,7 +88,11 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewBan>)
                 Bans::COUNT_MAX,
                 Bans::BYTES_MAX >> 20
             );
-            problem(StatusCode::INSUFFICIENT_STORAGE, "Too many bans", &detail)
+            problem(
+                StatusCode::INSUFFICIENT_STORAGE,
+                ErrorKind::TooManyBans,
+                &detail,
+            )
         }
         Err(refused) => unconfirmed(refused),
     }
@@ -109,7 +113,7 @@ pub(crate) async fn remove(
         Ok(Some(_)) => StatusCode::NO_CONTENT.into_response(),
         Ok(None) => {
             let detail = format!("there is no ban of {target}: `flotte ctl bans` lists all");
-            problem(StatusCode::NOT_FOUND, "Unknown ban", &detail)
+            problem(StatusCode::NOT_FOUND, ErrorKind::UnknownBan, &detail)
         }
         Err(refused) => unconfirmed(refused),
     }
@@ -154,5 +158,5 @@ pub(crate) fn shown(ban: Ban) -> model::Ban {
 }
 
 fn invalid(detail: &str) -> Response {
-    problem(StatusCode::BAD_REQUEST, "Invalid ban", detail)
+    problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidBan, detail)
 }

@@ -14,7 +14,7 @@ use flotte_mqtt::topic::SubscriptionFilter;
 use super::shares::queue_of;
 use crate::context::Context;
 use crate::endpoints::changes::{invalid, obstacle, unconfirmed};
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// How long the answer waits for the route to the lanes. That takes about a second if all groups have a majority.
 const ROUTED_WITHIN: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewLanes
     }
     let cluster = shared.cluster();
     let lanes = || Some(cluster.queue_route(&filter)?.lanes.count);
-    let conflict = |why: &str| problem(StatusCode::CONFLICT, "No lanes", why);
+    let conflict = |why: &str| problem(StatusCode::CONFLICT, ErrorKind::NoLanes, why);
     let sticky = "the strategy is \"sticky\", and each lane would choose its own member";
     let added = match lanes() {
         None => Added::NoQueue,
@@ -53,7 +53,7 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewLanes
             let detail = format!(
                 "{text:?} has no queue, because no member has a durable session: `flotte ctl shares` lists all"
             );
-            return problem(StatusCode::NOT_FOUND, "Unknown queue", &detail);
+            return problem(StatusCode::NOT_FOUND, ErrorKind::UnknownQueue, &detail);
         }
         Added::IsSticky => return conflict(sticky),
         Added::Adding => StatusCode::ACCEPTED,

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{self, First, Listed, Part, Window};
 use crate::queries::{self, broadcast};
 use crate::reading::Reading;
@@ -39,7 +39,7 @@ pub(crate) async fn clients(
 ) -> Response {
     if let Some(Err(error)) = query.address.as_deref().map(str::parse::<Network>) {
         let detail = format!("address: {error}");
-        return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidAddress, &detail);
     }
     let find = |window| FindClients {
         window,
@@ -84,7 +84,7 @@ pub(crate) async fn kick(State(context): State<Context>, Path(id): Path<String>)
         Some(Kicked::Closed) => StatusCode::NO_CONTENT.into_response(),
         Some(Kicked::Notified) => problem(
             StatusCode::GATEWAY_TIMEOUT,
-            "Not closed yet",
+            ErrorKind::NotClosedYet,
             &format!("the connection of client `{id}` is still closing"),
         ),
         Some(Kicked::Unknown) | None
@@ -94,7 +94,7 @@ pub(crate) async fn kick(State(context): State<Context>, Path(id): Path<String>)
         }
         Some(Kicked::Offline | Kicked::Unknown) | None => problem(
             StatusCode::CONFLICT,
-            "Not connected",
+            ErrorKind::NotConnected,
             &format!("client `{id}` is not connected"),
         ),
     }
@@ -103,11 +103,15 @@ pub(crate) async fn kick(State(context): State<Context>, Path(id): Path<String>)
 pub(crate) fn unknown(id: &str, missing: &[String]) -> Response {
     if missing.is_empty() {
         let detail = format!("no node holds a session of client `{id}`");
-        return problem(StatusCode::NOT_FOUND, "Unknown client", &detail);
+        return problem(StatusCode::NOT_FOUND, ErrorKind::UnknownClient, &detail);
     }
     let missing = missing.join("; ");
     let detail = format!("no reachable node holds a session of client `{id}`; {missing}");
-    problem(StatusCode::GATEWAY_TIMEOUT, "Client not found", &detail)
+    problem(
+        StatusCode::GATEWAY_TIMEOUT,
+        ErrorKind::ClientMayBeElsewhere,
+        &detail,
+    )
 }
 
 /// Asks a node for its clients that pass all filters of [`ClientsQuery`].

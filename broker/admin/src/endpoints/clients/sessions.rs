@@ -21,7 +21,7 @@ use flotte_core::state::Shared;
 
 use crate::backlogs::Estimates;
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::broadcast;
 use crate::queries::paging::{LIMIT, LIMIT_MAX, beginning_of, shortened};
 use crate::time::rfc3339;
@@ -108,7 +108,7 @@ pub(crate) async fn purge(
         let detail = format!(
             "all members must support feature level {needed}, but some support only {level}: `flotte ctl nodes` shows which"
         );
-        return problem(StatusCode::CONFLICT, "Not yet", &detail);
+        return problem(StatusCode::CONFLICT, ErrorKind::NeedsUpgrade, &detail);
     }
     let client = Bytes::from(id.clone());
     if LaneId::fits(&client) {
@@ -120,16 +120,20 @@ pub(crate) async fn purge(
         Ok(Ok(found)) if found || was_closed => StatusCode::NO_CONTENT.into_response(),
         Ok(Ok(_)) if query.away => {
             let detail = format!("client `{id}` has no offline session");
-            problem(StatusCode::NOT_FOUND, "Not offline", &detail)
+            problem(StatusCode::NOT_FOUND, ErrorKind::NotOffline, &detail)
         }
         Ok(Ok(_)) => unknown(&id, &[]),
         Ok(Err(error)) => {
             let detail = format!("cannot purge the session: {error}");
-            problem(StatusCode::SERVICE_UNAVAILABLE, "Not purged", &detail)
+            problem(
+                StatusCode::SERVICE_UNAVAILABLE,
+                ErrorKind::NotPurged,
+                &detail,
+            )
         }
         Err(_) => problem(
             StatusCode::GATEWAY_TIMEOUT,
-            "Not purged yet",
+            ErrorKind::NotPurgedYet,
             "the client's session group has no quorum; the session ends when the quorum returns",
         ),
     }
@@ -147,7 +151,7 @@ fn unknown(id: &str, missing: &[String]) -> Response {
     if !missing.is_empty() {
         detail = format!("{detail} on the reachable nodes; {}", missing.join("; "));
     }
-    problem(StatusCode::NOT_FOUND, "Unknown client", &detail)
+    problem(StatusCode::NOT_FOUND, ErrorKind::UnknownClient, &detail)
 }
 
 async fn page_of(shared: &Shared, page: SummaryPage, limit: usize) -> Page<Session> {

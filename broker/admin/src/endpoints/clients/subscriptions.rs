@@ -20,7 +20,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{self, First, Listed, Part, Window};
 use crate::{erased, queries};
 
@@ -48,7 +48,11 @@ pub(crate) async fn receivers(
     Query(query): Query<ReceiversQuery>,
 ) -> Response {
     if let Err(error) = TopicName::try_from(query.topic.as_str()) {
-        return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string());
+        return problem(
+            StatusCode::BAD_REQUEST,
+            ErrorKind::InvalidTopic,
+            &error.to_string(),
+        );
     }
     let find = |window| FindSubscriptions {
         window,

@@ -14,7 +14,7 @@ use tracing::info;
 use super::shape::shape;
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// 202: the member will leave once its replicas have moved. 200: it was removed by force, or it stays.
 pub(crate) async fn leave(State(context): State<Context>, Json(asked): Json<Leave>) -> Response {
@@ -35,23 +35,23 @@ pub(crate) async fn leave(State(context): State<Context>, Json(asked): Json<Leav
         Ok(Err(error)) => refused(&error),
         Err(error) => problem(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "Failed",
+            ErrorKind::Failed,
             &error.to_string(),
         ),
     }
 }
 
 fn refused(error: &LeaveError) -> Response {
-    let (status, title) = match error {
-        LeaveError::Unknown(_) => (StatusCode::NOT_FOUND, "Unknown node"),
-        LeaveError::NoAnswer => (StatusCode::SERVICE_UNAVAILABLE, "No answer"),
+    let (status, kind) = match error {
+        LeaveError::Unknown(_) => (StatusCode::NOT_FOUND, ErrorKind::UnknownNode),
+        LeaveError::NoAnswer => (StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NoAnswer),
         LeaveError::Last(_)
         | LeaveError::Itself(_)
         | LeaveError::Down(_)
         | LeaveError::Needed { .. }
-        | LeaveError::Refused { .. } => (StatusCode::CONFLICT, "Refused"),
+        | LeaveError::Refused { .. } => (StatusCode::CONFLICT, ErrorKind::Refused),
     };
-    problem(status, title, &error.to_string())
+    problem(status, kind, &error.to_string())
 }
 
 /// 202: the change is committed, and the replicas move. GET reports the progress.
@@ -64,31 +64,35 @@ pub(crate) async fn reshape(
         Ok(asked) => asked,
         Err(error) => {
             let status = StatusCode::UNPROCESSABLE_ENTITY;
-            return problem(status, "Unprocessable Entity", &error.to_string());
+            return problem(status, ErrorKind::InvalidShape, &error.to_string());
         }
     };
     let (voters, replication_factor) = (asked.voters, asked.replication_factor);
     info!(voters, replication_factor, "asked to reshape the cluster");
     let membership = context.shared.cluster().membership();
     let result = membership.reshape(voters, replication_factor).await;
-    let (status, title, error) = match result {
+    let (status, kind, error) = match result {
         Ok(()) => return (StatusCode::ACCEPTED, shape(State(context)).await).into_response(),
-        Err(error @ ReshapeError::Refused(_)) => (StatusCode::CONFLICT, "Refused", error),
+        Err(error @ ReshapeError::Refused(_)) => (StatusCode::CONFLICT, ErrorKind::Refused, error),
         Err(error @ ReshapeError::NoAnswer) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "No answer", error)
+            (StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NoAnswer, error)
         }
     };
-    problem(status, title, &error.to_string())
+    problem(status, kind, &error.to_string())
 }
 
 /// 202: the request is saved on disk. The node drains, restarts with a new identity and joins the other cluster.
 pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>) -> Response {
     if let Err(error) = asked.address.parse::<HostPort>() {
         let detail = format!("`{}`: {error}", asked.address);
-        return problem(StatusCode::BAD_REQUEST, "Invalid address", &detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidAddress, &detail);
     }
     if context.controls.stop.is_cancelled() {
-        return problem(StatusCode::CONFLICT, "Refused", "this node is stopping");
+        return problem(
+            StatusCode::CONFLICT,
+            ErrorKind::Refused,
+            "this node is stopping",
+        );
     }
     let cluster = context.shared.cluster();
     let plan = match cluster.membership().plan_join(&asked.address).await {
@@ -115,7 +119,7 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
             "this node holds {objects}{retained} retained messages and {sessions} durable sessions, and would lose them by joining \
              (its data is set aside, not deleted): use --force to join anyway"
         );
-        return problem(StatusCode::CONFLICT, "Refused", &detail);
+        return problem(StatusCode::CONFLICT, ErrorKind::Refused, &detail);
     }
     if let Err(error) = cluster.membership().mark_join(&plan) {
         return not_joined(&error);
@@ -133,30 +137,33 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
 }
 
 fn not_joined(error: &JoinError) -> Response {
-    let (status, title) = match error {
-        JoinError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, "No answer"),
-        JoinError::NotUp => (StatusCode::SERVICE_UNAVAILABLE, "Not up"),
-        JoinError::Disk(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Disk write failed"),
+    let (status, kind) = match error {
+        JoinError::Unreachable { .. } => (StatusCode::BAD_GATEWAY, ErrorKind::NoAnswer),
+        JoinError::NotUp => (StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NotUp),
+        JoinError::Disk(_) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorKind::DiskWriteFailed,
+        ),
         JoinError::Itself(_)
         | JoinError::Protocol(_)
         | JoinError::NoCluster(..)
         | JoinError::Member
         | JoinError::NotAlone(_)
         | JoinError::Refused(_)
-        | JoinError::NameTaken(_) => (StatusCode::CONFLICT, "Refused"),
+        | JoinError::NameTaken(_) => (StatusCode::CONFLICT, ErrorKind::Refused),
     };
-    problem(status, title, &error.to_string())
+    problem(status, kind, &error.to_string())
 }
 
 /// 202: nodes with too many clients move some to nodes with too few. GET reports the progress.
 pub(crate) async fn begin_rebalance(State(context): State<Context>) -> Response {
     if context.shared.departures.reason().is_some() {
         let detail = "this node is draining: ask another node";
-        return problem(StatusCode::CONFLICT, "Refused", detail);
+        return problem(StatusCode::CONFLICT, ErrorKind::Refused, detail);
     }
     if context.shared.cluster().me().is_none() {
         let detail = "this node is not up: it cannot query the other nodes";
-        return problem(StatusCode::SERVICE_UNAVAILABLE, "Not up", detail);
+        return problem(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NotUp, detail);
     }
     info!("asked to spread clients evenly");
     rebalance::begin(&context.shared);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::node_model;
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::time::{DAY_MS, epoch_ms, rfc3339};
 use crate::{erased, queries};
@@ -74,7 +74,7 @@ pub(crate) fn page<T: Serialize>(all: Vec<T>, missing: Vec<String>, asked: &Page
     let Ok(first) = asked.cursor.as_deref().map_or(Ok(0), str::parse::<usize>) else {
         let detail =
             "`cursor` must be the `next` of the previous page: leave it out for the first page";
-        return problem(StatusCode::BAD_REQUEST, "Invalid cursor", detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidCursor, detail);
     };
     let limit = asked.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let end = first.saturating_add(limit);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries;
 use crate::server::audit::{self, Caller};
 
@@ -40,7 +40,11 @@ pub(crate) async fn drain(
             let outcome = give(&context, asked.node.as_deref(), order, caller).await;
             outcome.respond(asked)
         }
-        Err(error) => problem(error.status(), "Invalid request", &error.body_text()),
+        Err(error) => problem(
+            error.status(),
+            ErrorKind::InvalidRequest,
+            &error.body_text(),
+        ),
     }
 }
 
@@ -57,7 +61,11 @@ pub(crate) async fn log(
             let outcome = give(&context, asked.node.as_deref(), order, caller).await;
             outcome.respond(asked)
         }
-        Err(error) => problem(error.status(), "Invalid request", &error.body_text()),
+        Err(error) => problem(
+            error.status(),
+            ErrorKind::InvalidRequest,
+            &error.body_text(),
+        ),
     }
 }
 
@@ -69,7 +77,7 @@ async fn give(context: &Context, node: Option<&str>, order: Order, caller: Calle
     };
     let Some(member) = status.nodes.iter().find(|member| member.name == name) else {
         let detail = format!("no member is named `{name}`: `flotte ctl nodes` lists them");
-        return Outcome::failed(StatusCode::NOT_FOUND, "Unknown node", detail);
+        return Outcome::failed(StatusCode::NOT_FOUND, ErrorKind::UnknownNode, detail);
     };
     let relayed = Relayed {
         order,
@@ -82,7 +90,7 @@ async fn give(context: &Context, node: Option<&str>, order: Order, caller: Calle
         let detail = format!(
             "node {name} {why}; see its state with `flotte ctl nodes`, or send the request to its own admin port, without `node`"
         );
-        Outcome::failed(StatusCode::SERVICE_UNAVAILABLE, "No answer", detail)
+        Outcome::failed(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NoAnswer, detail)
     })
 }
 
@@ -154,12 +162,12 @@ fn set_log_level(context: &Context, text: &str) -> Outcome {
         Ok(level) => level,
         Err(error) => {
             let detail = format!("`{text}` is {error}");
-            return Outcome::failed(StatusCode::BAD_REQUEST, "Invalid log level", detail);
+            return Outcome::failed(StatusCode::BAD_REQUEST, ErrorKind::InvalidLogLevel, detail);
         }
     };
     if let Err(error) = context.reloader.set_log_level(&level) {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        return Outcome::failed(status, "Log level not set", error.to_string());
+        return Outcome::failed(status, ErrorKind::LogLevelNotSet, error.to_string());
     }
     info!(level = level.as_str(), "log level set");
     Outcome::done(StatusCode::OK)
@@ -200,6 +208,9 @@ pub(crate) struct Outcome {
     status: u16,
     /// The title and the detail, if the order failed.
     problem: Option<(String, String)>,
+    /// `None` from 0.5.0.
+    #[serde(default)]
+    kind: Option<ErrorKind>,
 }
 
 impl Outcome {
@@ -207,17 +218,19 @@ impl Outcome {
         Self {
             status: status.as_u16(),
             problem: None,
+            kind: None,
         }
     }
 
     fn refused(detail: &str) -> Self {
-        Self::failed(StatusCode::CONFLICT, "Refused", detail.into())
+        Self::failed(StatusCode::CONFLICT, ErrorKind::Refused, detail.into())
     }
 
-    fn failed(status: StatusCode, title: &str, detail: String) -> Self {
+    fn failed(status: StatusCode, kind: ErrorKind, detail: String) -> Self {
         Self {
             status: status.as_u16(),
-            problem: Some((title.into(), detail)),
+            problem: Some((kind.title().into(), detail)),
+            kind: Some(kind),
         }
     }
 
@@ -226,7 +239,19 @@ impl Outcome {
         let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY);
         match self.problem {
             None => (status, Json(asked)).into_response(),
-            Some((title, detail)) => problem(status, &title, &detail),
+            Some((title, detail)) => {
+                let titled = || {
+                    ErrorKind::ALL
+                        .iter()
+                        .copied()
+                        .find(|kind| kind.title() == title)
+                };
+                problem(
+                    status,
+                    self.kind.or_else(titled).unwrap_or(ErrorKind::Failed),
+                    &detail,
+                )
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ use flotte_cluster::handle::{OldData, Others, RecoveryError, RecoveryPlan, Statu
 use tracing::warn;
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::time::rfc3339;
 
 /// 200: the plan; nothing has changed. 202: the order is saved on disk, and the node restarts as a cluster of one.
@@ -30,7 +30,7 @@ pub(crate) async fn recover(
     let Some(confirmed) = asked.confirm else {
         return Json(answer).into_response();
     };
-    let refused = |detail: &str| problem(StatusCode::CONFLICT, "Refused", detail);
+    let refused = |detail: &str| problem(StatusCode::CONFLICT, ErrorKind::Refused, detail);
     // Behind a load balancer, the plan and the order may reach different nodes.
     if confirmed != answer.node_id {
         let id = answer.node_id;
@@ -65,13 +65,13 @@ pub(crate) async fn recover(
 }
 
 fn failed(error: &RecoveryError) -> Response {
-    let (status, title) = match error {
-        RecoveryError::NoData => (StatusCode::CONFLICT, "Refused"),
+    let (status, kind) = match error {
+        RecoveryError::NoData => (StatusCode::CONFLICT, ErrorKind::Refused),
         RecoveryError::Unreadable(..) | RecoveryError::Disk(_) => {
-            (StatusCode::INTERNAL_SERVER_ERROR, "Failed")
+            (StatusCode::INTERNAL_SERVER_ERROR, ErrorKind::Failed)
         }
     };
-    problem(status, title, &error.to_string())
+    problem(status, kind, &error.to_string())
 }
 
 fn plan_model(status: &Status, plan: &RecoveryPlan) -> Plan {

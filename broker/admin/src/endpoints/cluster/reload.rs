@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 /// 200 if all parts were reloaded. Otherwise 422, with the result of every part in the problem document.
 pub(crate) async fn reload(State(context): State<Context>) -> Response {
@@ -20,7 +20,7 @@ pub(crate) async fn reload(State(context): State<Context>) -> Response {
         Ok(report) => incomplete(&report),
         Err(error) => problem(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "Reload failed",
+            ErrorKind::ReloadFailed,
             &error.to_string(),
         ),
     }

@@ -13,7 +13,7 @@ use tracing::info;
 
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 
 pub(crate) async fn list(State(context): State<Context>) -> Response {
     let items = states(context.shared.cluster()).await;
@@ -39,25 +39,33 @@ pub(crate) async fn add(
 ) -> Response {
     let pattern = match DevicePattern::parse(&new.pattern) {
         Ok(pattern) => pattern,
-        Err(why) => return problem(StatusCode::BAD_REQUEST, "Invalid pattern", &why.to_string()),
+        Err(why) => {
+            return problem(
+                StatusCode::BAD_REQUEST,
+                ErrorKind::InvalidPattern,
+                &why.to_string(),
+            );
+        }
     };
     if let Err(why) = context.shared.config.check_device_pattern(&pattern) {
-        return problem(StatusCode::CONFLICT, "Not added", &why);
+        return problem(StatusCode::CONFLICT, ErrorKind::NotAdded, &why);
     }
     let cluster = context.shared.cluster().clone();
     if !cluster.lease().held() {
         let detail =
             "this node has no lease or no quorum: ask another node, and see `flotte ctl status`";
-        return problem(StatusCode::SERVICE_UNAVAILABLE, "Not added", detail);
+        return problem(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NotAdded, detail);
     }
     // The steps go on if the caller leaves.
     let added = erased::spawn(async move { add_or_move(&cluster, pattern).await });
     match added.await {
         Ok(Ok((status, item))) => (status, Json(item)).into_response(),
-        Ok(Err(AddPatternError::Conflict(why))) => problem(StatusCode::CONFLICT, "Not added", &why),
+        Ok(Err(AddPatternError::Conflict(why))) => {
+            problem(StatusCode::CONFLICT, ErrorKind::NotAdded, &why)
+        }
         Ok(Err(AddPatternError::Unconfirmed(_))) | Err(_) => {
             let detail = "the cluster did not confirm the pattern in time, and may have added it: repeat the request";
-            problem(StatusCode::GATEWAY_TIMEOUT, "Not confirmed", detail)
+            problem(StatusCode::GATEWAY_TIMEOUT, ErrorKind::NotConfirmed, detail)
         }
     }
 }

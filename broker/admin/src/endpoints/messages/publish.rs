@@ -30,7 +30,7 @@ use tokio::time::timeout;
 use super::publish_check::{self, Invalid};
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::server::audit::Summary;
 use crate::server::route::{Endpoint, uploaded};
 
@@ -239,15 +239,22 @@ async fn retain(shared: &Shared, message: &Outgoing) -> Result<(u64, RetainResul
 
 /// Counts a result and turns it into a response.
 fn answer(result: Result<bool, Failure>) -> Response {
-    let unavailable = |detail| problem(StatusCode::SERVICE_UNAVAILABLE, "Not published", detail);
+    let unavailable = |detail| {
+        problem(
+            StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::NotPublished,
+            detail,
+        )
+    };
     let (label, response) = match result {
         Ok(matched) => ("placed", Json(Published { matched }).into_response()),
-        Err(Failure::Invalid(Invalid { status, detail })) => {
-            ("invalid", problem(status, "Invalid message", &detail))
-        }
+        Err(Failure::Invalid(Invalid { status, detail })) => (
+            "invalid",
+            problem(status, ErrorKind::InvalidMessage, &detail),
+        ),
         Err(Failure::NoCapacity(detail)) => {
             let status = StatusCode::INSUFFICIENT_STORAGE;
-            ("no_room", problem(status, "No room", detail))
+            ("no_room", problem(status, ErrorKind::NoRoom, detail))
         }
         Err(Failure::Busy) => {
             let detail = "this node is short of memory, or too many messages are on their way: try again later";
@@ -266,13 +273,19 @@ fn answer(result: Result<bool, Failure>) -> Response {
             let detail =
                 "this node stopped serving meanwhile, and the message may have been delivered";
             let status = StatusCode::SERVICE_UNAVAILABLE;
-            ("unconfirmed", problem(status, "Not confirmed", detail))
+            (
+                "unconfirmed",
+                problem(status, ErrorKind::NotConfirmed, detail),
+            )
         }
         Err(Failure::TimedOut) => {
             let detail = "the cluster did not confirm the message within `mqtt.publish_timeout_ms`, but it may have been \
                           delivered: see `flotte ctl status`";
             let status = StatusCode::GATEWAY_TIMEOUT;
-            ("unconfirmed", problem(status, "Not confirmed", detail))
+            (
+                "unconfirmed",
+                problem(status, ErrorKind::NotConfirmed, detail),
+            )
         }
     };
     counter!("flotte_admin_publishes_total", "result" => label).increment(1);

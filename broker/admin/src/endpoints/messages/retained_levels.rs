@@ -15,7 +15,7 @@ use flotte_mqtt::topic::{TopicFilter, TopicName};
 use tokio::time::timeout;
 
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
 /// How long a request waits for the newest retained messages.
@@ -44,7 +44,11 @@ pub(super) async fn answered<T>(read: impl Future<Output = T>) -> Result<T, Resp
     timeout(ANSWER_MAX, read).await.map_err(|_| {
         let detail =
             "a session group that holds device topics does not answer: see `flotte ctl status`";
-        problem(StatusCode::SERVICE_UNAVAILABLE, "Not readable", detail)
+        problem(
+            StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::NotReadable,
+            detail,
+        )
     })
 }
 
@@ -55,7 +59,7 @@ pub(crate) async fn levels(
     let parent = query.parent.as_deref().filter(|parent| !parent.is_empty());
     if let Some(Err(error)) = parent.map(TopicName::try_from) {
         let detail = format!("`parent`: {error}");
-        return problem(StatusCode::BAD_REQUEST, "Invalid topic", &detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidTopic, &detail);
     }
     let prefix = query.parent.map_or_else(String::new, |parent| parent + "/");
     // A cursor is the last level and a slash, so it is never empty.
@@ -64,13 +68,19 @@ pub(crate) async fn levels(
         Some(Some((level, ""))) => behind(&prefix, level),
         Some(_) => {
             let detail = "`cursor` must be `next` of the previous page";
-            return problem(StatusCode::BAD_REQUEST, "Invalid cursor", detail);
+            return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidCursor, detail);
         }
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let below = match TopicFilter::try_from(format!("{prefix}#").as_str()) {
         Ok(below) => below,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string()),
+        Err(error) => {
+            return problem(
+                StatusCode::BAD_REQUEST,
+                ErrorKind::InvalidTopic,
+                &error.to_string(),
+            );
+        }
     };
     let bounds = catch_up(&context.shared, &below).await;
     let asked = BranchesAsked {
@@ -83,7 +93,7 @@ pub(crate) async fn levels(
         Ok(Err(error)) => {
             return problem(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                "Failed",
+                ErrorKind::Failed,
                 &error.to_string(),
             );
         }

@@ -19,7 +19,7 @@ use tracing::info;
 
 use super::retained_levels::{answered, catch_up};
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::time::rfc3339;
 
@@ -28,7 +28,11 @@ const PREVIEW_BYTES: usize = 100;
 const PREVIEW_PROPERTIES_BYTES: usize = 1 << 10;
 
 fn no_topic(error: &impl ToString) -> Response {
-    problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string())
+    problem(
+        StatusCode::BAD_REQUEST,
+        ErrorKind::InvalidTopic,
+        &error.to_string(),
+    )
 }
 
 /// The routes that match a topic, according to this node's replica.
@@ -89,7 +93,13 @@ pub(crate) async fn retained(
     }
     let filter = match TopicFilter::try_from(query.filter.as_deref().unwrap_or("#")) {
         Ok(filter) => filter,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, "Bad filter", &error.to_string()),
+        Err(error) => {
+            return problem(
+                StatusCode::BAD_REQUEST,
+                ErrorKind::InvalidFilter,
+                &error.to_string(),
+            );
+        }
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let bounds = catch_up(shared, &filter).await;
@@ -118,7 +128,7 @@ async fn one(shared: &Shared, topic: &str) -> Result<Found, Response> {
 
 fn nothing(topic: &str) -> Response {
     let detail = format!("nothing is retained under `{topic}`");
-    problem(StatusCode::NOT_FOUND, "Nothing retained", &detail)
+    problem(StatusCode::NOT_FOUND, ErrorKind::NothingRetained, &detail)
 }
 
 /// How much of the content of a message an answer has.
@@ -181,13 +191,13 @@ pub(crate) async fn delete(
     let deleted = tokio::time::timeout(cluster.barrier_max(), cluster.retain(command, None));
     let Ok(deleted) = deleted.await else {
         let detail = "the cluster did not answer in time, and may still delete the message: see `flotte ctl status`";
-        return problem(StatusCode::GATEWAY_TIMEOUT, "Not confirmed", detail);
+        return problem(StatusCode::GATEWAY_TIMEOUT, ErrorKind::NotConfirmed, detail);
     };
     match deleted {
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => problem(
             StatusCode::SERVICE_UNAVAILABLE,
-            "Not deleted",
+            ErrorKind::NotDeleted,
             &error.to_string(),
         ),
     }

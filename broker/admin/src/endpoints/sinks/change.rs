@@ -19,8 +19,8 @@ use serde_json::{Map, Value, json};
 
 use super::{LOCAL_TOPICS, describe, is_local, plan_of};
 use crate::context::Context;
-use crate::endpoints::changes::{invalid, obstacle, unconfirmed, unknown};
-use crate::problem::problem;
+use crate::endpoints::changes::{Object, invalid, obstacle, unconfirmed, unknown};
+use crate::problem::{ErrorKind, problem};
 use crate::server::audit::Summary;
 
 const TARGETS: [&str; 3] = ["http", "postgres", "kafka"];
@@ -57,7 +57,11 @@ pub(crate) async fn set(
             .is_some_and(|known| known.record.lanes != sink.record.lanes)
         {
             let detail = "`lanes` cannot be changed, because messages would pass each other: create another sink";
-            return Err(problem(StatusCode::CONFLICT, "Not changed", detail));
+            return Err(problem(
+                StatusCode::CONFLICT,
+                ErrorKind::LanesAreFixed,
+                detail,
+            ));
         }
         if commit(shared, name, Change::Set(sink.record.clone())).await? == Outcome::Done {
             for_each_lane(shared, &sink, |lane| {
@@ -75,7 +79,7 @@ pub(crate) async fn set(
     }
     Err(problem(
         StatusCode::CONFLICT,
-        "Not changed",
+        ErrorKind::Busy,
         "other requests keep changing this sink: try again",
     ))
 }
@@ -114,15 +118,15 @@ async fn merge(
     {
         merged[field] = value.clone();
     }
-    let settings: SinkSettings = serde_path_to_error::deserialize(merged).map_err(|error| {
-        let (path, why) = (error.path().to_string(), error.inner().to_string());
-        // The error would quote an address that stands in the place of the target, with its password.
-        let is_misplaced = TARGETS.contains(&path.as_str()) && why.starts_with("invalid type");
-        format!(
-            "`{path}`: {}",
-            if is_misplaced { "use an object" } else { &why }
-        )
-    })?;
+    // The parser's error would quote an address that stands in the place of the target, with its password.
+    if let Some(target) = TARGETS
+        .iter()
+        .find(|target| !matches!(merged[**target], Value::Null | Value::Object(_)))
+    {
+        return Err(format!("`{target}`: use an object"));
+    }
+    let settings: SinkSettings = serde_path_to_error::deserialize(merged)
+        .map_err(|error| format!("`{}`: {}", error.path(), error.inner()))?;
     let plan = plan_of(shared, settings)?;
     let SinkSettings {
         name,
@@ -180,15 +184,15 @@ async fn commit(shared: &Shared, name: &str, change: Change) -> Result<Outcome, 
             .map_err(unconfirmed)?
         {
             outcome @ (Outcome::Done | Outcome::Conflict) => return Ok(outcome),
-            Outcome::NotFound => unknown("sink", name),
+            Outcome::NotFound => unknown(Object::Sink, name),
             Outcome::Full => problem(
                 StatusCode::INSUFFICIENT_STORAGE,
-                "Too many sinks",
+                ErrorKind::TooManySinks,
                 &format!("a cluster has at most {SINKS_MAX} sinks: remove one"),
             ),
             Outcome::Restoring => problem(
                 StatusCode::CONFLICT,
-                "Not changed",
+                ErrorKind::RestoreUnfinished,
                 "a restore is unfinished: see `flotte ctl status`",
             ),
         },

@@ -17,7 +17,7 @@ use super::find;
 use super::state::ANSWER_WITHIN;
 use crate::context::Context;
 use crate::endpoints::changes::{invalid, obstacle, unconfirmed};
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::ANSWER_BYTES_MAX;
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::{erased, queries};
@@ -46,7 +46,7 @@ pub(crate) async fn list(
         .into_iter()
         .find_map(|(_, page)| page)
         .map(Json)
-        .ok_or_else(|| problem(StatusCode::SERVICE_UNAVAILABLE, "No answer", detail))
+        .ok_or_else(|| problem(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::NoAnswer, detail))
 }
 
 /// Claims the present dead letters for their pump. One that is refused again goes behind the claim, so nothing loops.

@@ -21,7 +21,7 @@ use flotte_sink::{Plan, Secrets, settings_of};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::changes::unknown;
+use super::changes::{Object, unknown};
 use crate::context::Context;
 use crate::queries;
 use state::describe;
@@ -116,7 +116,7 @@ fn find(shared: &Shared, name: &str) -> Result<Arc<Sink>, Response> {
     shared
         .cluster()
         .sink(name)
-        .ok_or_else(|| unknown("sink", name))
+        .ok_or_else(|| unknown(Object::Sink, name))
 }
 
 fn plan_of(shared: &Shared, settings: SinkSettings) -> Result<Plan, String> {

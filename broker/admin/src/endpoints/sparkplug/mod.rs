@@ -13,7 +13,7 @@ use super::messages::retained_levels::catch_up_meta;
 use super::sparkplug::roster::{Cursor, page};
 use crate::context::Context;
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
 pub(crate) async fn list(
@@ -25,7 +25,7 @@ pub(crate) async fn list(
     let read = erased::spawn_blocking(move || answer(&context.shared, &query));
     read.await.unwrap_or_else(|error| {
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        problem(status, "Failed", &error.to_string())
+        problem(status, ErrorKind::Failed, &error.to_string())
     })
 }
 
@@ -33,12 +33,12 @@ fn answer(shared: &Shared, query: &SparkplugQuery) -> Response {
     let group = query.group.as_deref();
     if group.is_some_and(|group| group.contains(['/', '+', '#'])) {
         let detail = "`group` must be a group id, without `/`, `+` and `#`";
-        return problem(StatusCode::BAD_REQUEST, "Invalid group", detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidGroup, detail);
     }
     let cursor = query.cursor.as_deref().map(Cursor::parse);
     if matches!(cursor, Some(None)) {
         let detail = "`cursor` must be `next` of the previous page";
-        return problem(StatusCode::BAD_REQUEST, "Invalid cursor", detail);
+        return problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidCursor, detail);
     }
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let cluster = shared.cluster();

@@ -10,8 +10,10 @@ use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::endpoints::changes::{invalid, obstacle, unconfirmed, unconfirmed_because, unknown};
-use crate::problem::problem;
+use crate::endpoints::changes::{
+    Object, invalid, obstacle, unconfirmed, unconfirmed_because, unknown,
+};
+use crate::problem::{ErrorKind, problem};
 use crate::queries::{self, Query};
 
 /// A node answers after this time, even if it is not done.
@@ -37,10 +39,10 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
     if let Some(obstacle) = obstacle(shared, "users and roles", FeatureLevel::USERS) {
         return Err(obstacle);
     }
-    let (kind, name) = match &change {
-        Change::RemoveUser(name) => ("user", name.clone()),
-        Change::RemoveRole(name) => ("role", name.clone()),
-        Change::SetUsers(_) | Change::SetRole(_) => Default::default(),
+    let (object, name) = match &change {
+        Change::RemoveUser(name) => (Object::User, name.clone()),
+        Change::RemoveRole(name) => (Object::Role, name.clone()),
+        Change::SetUsers(_) | Change::SetRole(_) => (Object::User, String::new()),
     };
     let reply = shared
         .cluster()
@@ -51,7 +53,7 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
     enforced_everywhere(shared).await?;
     Err(match reply.outcome() {
         Outcome::Done => return Ok(reply),
-        Outcome::NotFound => unknown(kind, &name),
+        Outcome::NotFound => unknown(object, &name),
         Outcome::UnknownRole => {
             let role = reply.role.unwrap_or_default().name;
             invalid(&format!(
@@ -62,7 +64,7 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
             let detail = format!(
                 "users have the role {name}: `flotte ctl users list --role {name}` lists them"
             );
-            problem(StatusCode::CONFLICT, "Role in use", &detail)
+            problem(StatusCode::CONFLICT, ErrorKind::RoleInUse, &detail)
         }
         Outcome::Full => {
             let detail = format!(
@@ -70,7 +72,11 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
                 check::ROLES_MAX,
                 shared.cluster().users_memory_max()
             );
-            problem(StatusCode::INSUFFICIENT_STORAGE, "Too many users", &detail)
+            problem(
+                StatusCode::INSUFFICIENT_STORAGE,
+                ErrorKind::TooManyUsers,
+                &detail,
+            )
         }
     })
 }

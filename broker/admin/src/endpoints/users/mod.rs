@@ -24,9 +24,9 @@ use flotte_core::state::Shared;
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::endpoints::changes::{invalid, unknown};
+use crate::endpoints::changes::{Object, invalid, unknown};
 use crate::erased;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 use crate::server::audit::Summary;
 use crate::time::rfc3339;
@@ -64,7 +64,7 @@ pub(crate) async fn list(
     page.await.unwrap_or_else(|error| {
         problem(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "Failed",
+            ErrorKind::Failed,
             &error.to_string(),
         )
     })
@@ -80,7 +80,7 @@ pub(crate) async fn show(
         .read_users(|users| users.user(&name));
     user.map(shown)
         .map(Json)
-        .ok_or_else(|| unknown("user", &name))
+        .ok_or_else(|| unknown(Object::User, &name))
 }
 
 pub(crate) async fn set(State(context): State<Context>, Json(asked): Json<SetUser>) -> Response {
@@ -107,7 +107,7 @@ pub(crate) async fn set_batch(State(context): State<Context>, request: Request) 
         Err(_) => {
             return problem(
                 StatusCode::REQUEST_TIMEOUT,
-                "Invalid request",
+                ErrorKind::InvalidRequest,
                 &format!("the body did not arrive within {UPLOAD_MAX:?}"),
             );
         }
@@ -121,7 +121,11 @@ pub(crate) async fn set_batch(State(context): State<Context>, request: Request) 
     if context.shared.cluster().is_full_for(GroupId::META) {
         let detail =
             "a disk is full, so users can be changed only one by one: see `flotte ctl doctor`";
-        return problem(StatusCode::INSUFFICIENT_STORAGE, "Disk full", detail);
+        return problem(
+            StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::DiskFull,
+            detail,
+        );
     }
     let count = items.len() as u64;
     let [first, last] = [items.first(), items.last()].map(|user| user.map(|user| &user.name));
@@ -164,9 +168,10 @@ async fn set_all(shared: &Shared, items: Vec<SetUser>) -> Result<(UsersReply, Se
         let detail =
             "too many logins wait for a password check, so nothing was changed: repeat the request";
         let hash = shared.auth.hash_password(password).await;
-        users[at].hash = Some(
-            hash.ok_or_else(|| problem(StatusCode::SERVICE_UNAVAILABLE, "Not changed", detail))?,
-        );
+        users[at].hash =
+            Some(hash.ok_or_else(|| {
+                problem(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::Busy, detail)
+            })?);
     }
     Ok((
         commit(shared, Change::SetUsers(UserChanges { users })).await?,

@@ -11,7 +11,7 @@ use flotte_cluster::users::{Change, RoleChange, RoleRecord, Users};
 use super::commit::commit;
 use super::{page_of, status_of, stored_rules};
 use crate::context::Context;
-use crate::endpoints::changes::{invalid, unknown};
+use crate::endpoints::changes::{Object, invalid, unknown};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
 pub(crate) async fn list(
@@ -41,7 +41,7 @@ pub(crate) async fn show(
         .read_users(|users| users.role(&name));
     role.map(shown)
         .map(Json)
-        .ok_or_else(|| unknown("role", &name))
+        .ok_or_else(|| unknown(Object::Role, &name))
 }
 
 pub(crate) async fn set(

@@ -20,7 +20,7 @@ use flotte_api::why::{Verdict, Why, WhyQuery};
 use super::activity::events;
 use super::clients;
 use crate::context::Context;
-use crate::problem::problem;
+use crate::problem::{ErrorKind, problem};
 use crate::queries;
 use history::ClientHistory;
 use steps::Case;
@@ -31,7 +31,13 @@ const EVENTS_MAX: usize = 100;
 pub(crate) async fn why(State(context): State<Context>, Query(query): Query<WhyQuery>) -> Response {
     let topic = match TopicName::try_from(query.topic.as_str()) {
         Ok(topic) => topic,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, "Invalid topic", &error.to_string()),
+        Err(error) => {
+            return problem(
+                StatusCode::BAD_REQUEST,
+                ErrorKind::InvalidTopic,
+                &error.to_string(),
+            );
+        }
     };
     let shared = &context.shared;
     if let Some(why) = super::sinks::why::explain(shared, &query.client, &topic).await {
@@ -88,5 +94,5 @@ fn unknown(id: &str, members: &[NodeStatus], missing: &[String]) -> Response {
             member.name
         ));
     }
-    problem(StatusCode::NOT_FOUND, "Unknown client", &detail)
+    problem(StatusCode::NOT_FOUND, ErrorKind::UnknownClient, &detail)
 }

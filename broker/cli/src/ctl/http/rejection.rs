@@ -67,7 +67,8 @@ impl CtlError {
 
 fn document(status: StatusCode, detail: &str) -> Value {
     json!(Problem {
-        kind: "about:blank".into(),
+        uri: "about:blank".into(),
+        kind: None,
         title: status.canonical_reason().unwrap_or("Failed").into(),
         status: status.as_u16(),
         detail: Some(detail.into()),
