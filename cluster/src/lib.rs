@@ -19,7 +19,7 @@ mod runtime;
 
 pub use flotte_cluster_backup as backup;
 pub use flotte_cluster_base::{
-    allocator, clock, descriptors, eviction, glob, id, level, log_limit, tick,
+    allocator, clock, descriptors, eviction, glob, id, level, log_limit, problem, tick,
 };
 pub use flotte_cluster_sinks as sinks;
 pub use flotte_cluster_state::{fences, meta};

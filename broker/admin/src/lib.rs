@@ -138,6 +138,7 @@ impl Admin {
             watching,
             warning,
             shutdown.run_until_cancelled(context::unspread::keep_looking(&context.shared)),
+            shutdown.run_until_cancelled(context::lasting::keep_looking(&context)),
             shutdown.run_until_cancelled(upkeep)
         );
     }

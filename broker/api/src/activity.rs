@@ -19,6 +19,9 @@ pub struct ClientEvent {
     pub detail: Option<String>,
     /// The client's address and port, for the start and the end of a connection.
     pub address: Option<String>,
+    /// Of "connected": whether the client has resumed a session. `None` from 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_present: Option<bool>,
     /// How often it happened. Refused and dropped messages are summed up for each minute.
     pub count: u64,
 }

@@ -22,6 +22,7 @@ pub mod sinks;
 pub mod sparkplug;
 pub mod status;
 pub mod subscriptions;
+pub mod troubles;
 pub mod users;
 pub mod why;
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backlogs::BacklogRoom;
 use super::status::Node;
+use super::troubles::ProblemDetail;
 
 /// `GET /api/v1/nodes`: a member of the cluster, with what its process reports. Those fields are null if the member is down or
 /// does not answer.
@@ -44,6 +45,9 @@ pub struct Overview {
     pub nodes: Vec<NodeSamples>,
     /// What `flotte ctl status` reports at these nodes.
     pub problems: Vec<Trouble>,
+    /// What is over, but has happened lately.
+    #[serde(default)]
+    pub recent_problems: Vec<Trouble>,
     /// One sentence for each node that is up and did not answer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
@@ -115,9 +119,9 @@ pub struct Sample {
 /// A problem that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trouble {
-    /// What is the matter, and what to do. "This node" means each of `nodes`.
-    pub text: String,
-    /// The names of the nodes that report it.
+    #[serde(flatten)]
+    pub problem: ProblemDetail,
+    /// The names of the nodes that report it. "This node" in the text means each of them.
     pub nodes: Vec<String>,
 }
 

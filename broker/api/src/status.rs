@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::backlogs::{BacklogRoom, FirstLimit};
+use super::troubles::ProblemDetail;
 
 /// `GET /readyz`: whether a node serves clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -37,6 +38,12 @@ pub struct Status {
     /// Problems that need an operator's attention.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The same problems, each with its kind. Empty if the node's version does not report kinds.
+    #[serde(default)]
+    pub problem_details: Vec<ProblemDetail>,
+    /// What is over, but has happened lately.
+    #[serde(default)]
+    pub recent_problems: Vec<ProblemDetail>,
     /// `None` while the node knows no cluster, or if its version does not report it.
     #[serde(default)]
     pub survives: Option<Survival>,
@@ -49,6 +56,13 @@ pub struct Status {
     /// Work that the nodes do not share, although there are more of them than replicas.
     #[serde(default)]
     pub unspread: Vec<Unspread>,
+}
+
+impl Status {
+    /// The problems with their kinds, also from an older node.
+    pub fn all_problems(&self) -> Vec<ProblemDetail> {
+        ProblemDetail::received(&self.problem_details, &self.problems)
+    }
 }
 
 /// Work that more nodes do not make lighter.

@@ -116,8 +116,15 @@ export function overview({ signal, params, status }) {
     heading("Overview", "The whole cluster in the last ten minutes.", nodeChoice()),
     // The sentences have numbers that keep changing, so a screen reader hears only their count.
     h("span.unseen", { role: "status" }, source.data && `The nodes report ${plural(source.data.problems.length, "problem")}.`),
-    loaded(source, ({ problems, missing, nodes }) => [
-      h("div.problems", problems.map(problem), problems.length === 0 && !missing?.length && noProblem(totals), survival(status), unspread(status)),
+    loaded(source, ({ problems, recent_problems: recent = [], missing, nodes }) => [
+      h(
+        "div.problems",
+        problems.map(problem("warn", "")),
+        problems.length === 0 && !missing?.length && noProblem(totals, recent),
+        recent.map(problem("info", "Lately at ")),
+        survival(status),
+        unspread(status),
+      ),
       h("div.tiles", clientsTile(totals), slowestTile(slowest), dropsTile(totals), restartTile(members)),
       history.names().length
         ? h(
@@ -143,14 +150,15 @@ function roomCard(nodes) {
   return nodes.length > 0 && card({ title, hint: "beyond it, the largest queues drop messages" }, table(title, columns, nodes, key));
 }
 
-function noProblem({ dropped }) {
+function noProblem({ dropped }, recent) {
   if (connection.isLost) return null;
+  if (!dropped && recent.length) return note("ok", h("strong", "No node reports a problem now."));
   if (!dropped) return note("ok", h("strong", "All is well."), " No node reports a problem.");
   const link = h("a", { href: href("slow", { by: "drops" }) }, "See who loses them");
   return note("info", h("strong", "No node reports a problem, but messages are being dropped."), " ", link);
 }
 
-const problem = ({ text, nodes }) => note("warn", h("strong", `${nodes.join(", ")}: `), sentence(`${text}.`));
+const problem = (tone, lead) => (one) => note(tone, h("strong", `${lead}${one.nodes.join(", ")}: `), sentence(`${one.text}.`));
 const tile = (label, link, value, detail) =>
   h("a.card.tile", { href: link }, h("span.label", label, oldMark()), h("strong", value), h("span.muted", detail));
 const pending = (source) => (source.error ? source.error.message : "Loading…");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The beginning of the problem that the status reports after a failed recovery.
+/// The beginning of the problem that the status reports after a failed recovery. Released commands look for these words.
 pub const RECOVERY_FAILED: &str = "the recovery failed, and this node is unchanged";
 
 /// Why the process has to end.

@@ -14,6 +14,7 @@ pub mod lanes;
 pub mod level;
 pub mod log_limit;
 pub mod machine;
+pub mod problem;
 pub mod replica;
 pub mod scrub;
 pub mod task;

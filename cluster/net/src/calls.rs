@@ -1,6 +1,8 @@
 //! Calls in flight on one outbound control stream. Each call waits for the response with the same call number.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -22,6 +24,26 @@ use super::{CallError, PeerIdentity, Priority, UNKNOWN_REQUEST};
 
 /// Limit for the bytes of large bulk requests without a response: 42 ms on a 100 Mbit/s link. A larger request is sent alone.
 const BULK_BYTES_MAX: usize = 512 << 10;
+
+/// How a stream has ended, with the reason for the log.
+pub(super) enum Ended {
+    /// The peer was silent.
+    TimedOut(String),
+    Broke(String),
+    /// This node connects again on purpose.
+    Replaced,
+}
+
+/// Tells whether a ping of HTTP/2 has timed out, or the socket.
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    let of_socket = error
+        .downcast_ref::<h2::Error>()
+        .and_then(h2::Error::get_io)
+        .or(error.downcast_ref());
+    of_socket.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+        || error.downcast_ref().is_some_and(hyper::Error::is_timeout)
+        || error.source().is_some_and(is_timeout)
+}
 
 /// A call in flight.
 #[derive(Debug)]
@@ -146,19 +168,20 @@ impl Session {
         shared: &Shared,
         mut answers: Streaming<ControlFrame>,
         mut inbox: Inbox,
-    ) -> String {
+    ) -> Ended {
         loop {
             match answers.message().await {
                 Ok(Some(frame)) => {
                     shared.journal_ends.handle_frame(&self.peer, frame.synced);
                     match inbox.open(frame) {
                         Ok(envelopes) => self.answered_all(envelopes),
-                        Err(why) => return why,
+                        Err(why) => return Ended::Broke(why),
                     }
                     self.pieces.store(inbox.pieces, Ordering::Relaxed);
                 }
-                Ok(None) => return "the peer ended the stream".to_owned(),
-                Err(status) => return chain(&status),
+                Ok(None) => return Ended::Broke("the peer ended the stream".to_owned()),
+                Err(status) if is_timeout(&status) => return Ended::TimedOut(chain(&status)),
+                Err(status) => return Ended::Broke(chain(&status)),
             }
         }
     }

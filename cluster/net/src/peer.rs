@@ -28,7 +28,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::backoff::Backoff;
-use super::calls::Session;
+use super::calls::{Ended, Session};
 use super::inbox::Inbox;
 use super::last_ips::with_ip;
 use super::network::{Shared, chain};
@@ -386,19 +386,20 @@ impl Peer {
         self.set_state(shared, State::Up(Arc::clone(&session)));
         session.answered_all(first);
         let mut reading = pin!(session.read_answers(shared, answers, inbox));
-        let (retry, why) = loop {
+        let ended = loop {
             break tokio::select! {
-                why = &mut reading => (Retry::AfterBackoff, why),
+                ended = &mut reading => ended,
                 () = &mut stays, if !is_logged => {
                     is_logged = true;
                     connected();
                     continue;
                 }
-                () = session.closed() => (Retry::AfterBackoff, "the stream ended".to_owned()),
-                () = &mut silent, if pinger == Pinger::Node => (Retry::AfterBackoff, PING_TIMED_OUT.to_owned()),
-                () = session.expired() => (Retry::Now, "the peer has a newer incarnation".to_owned()),
-                _ = claims.changed() => (Retry::Now, "this node's identity changed".to_owned()),
-                _ = address.changed() => (Retry::Now, "the address changed".to_owned()),
+                () = session.closed() => Ended::Broke("the stream ended".to_owned()),
+                () = &mut silent, if pinger == Pinger::Node => Ended::TimedOut(PING_TIMED_OUT.to_owned()),
+                // The peer has a newer incarnation.
+                () = session.expired() => Ended::Replaced,
+                _ = claims.changed() => Ended::Replaced,
+                _ = address.changed() => Ended::Replaced,
             };
         };
         let heard_at = *session.heard_at.lock();
@@ -407,27 +408,21 @@ impl Peer {
             was_silent: heard_at.elapsed() >= shared.config.keep_alive_timeout,
         });
         self.set_state(shared, State::Down);
-        // A deliberate reconnect is no loss.
-        if matches!(retry, Retry::AfterBackoff) {
-            self.note_lost(shared, &session, &why);
-        }
-        retry
-    }
-
-    /// Records when a stream broke, and logs why.
-    fn note_lost(&self, shared: &Shared, session: &Session, why: &str) {
         let incarnation = session.peer.incarnation;
         // The sockets of a process close when it dies. A timeout says nothing about the time since the last response.
-        let at = if why.contains("timed out") {
-            *session.heard_at.lock()
-        } else {
-            shared.handler.stream_broke(self.id, incarnation);
-            Instant::now()
+        let (at, why) = match ended {
+            Ended::Replaced => return Retry::Now,
+            Ended::TimedOut(why) => (heard_at, why),
+            Ended::Broke(why) => {
+                shared.handler.stream_broke(self.id, incarnation);
+                (Instant::now(), why)
+            }
         };
         *self.lost.lock() = Some((incarnation, at));
         if self.should_log(&format!("{incarnation} is gone")) {
             tracing::info!(peer = self.name(), reason = why, "connection to peer ended");
         }
+        Retry::AfterBackoff
     }
 
     /// Tells whether `cause` has not been logged in the last minute.

@@ -86,7 +86,7 @@ impl Runtime {
         let outages = Outages::new(Reporter {
             node: Arc::clone(&node),
             membership: Arc::clone(&membership),
-            started_ms: wall_ms(),
+            starts_ms: node.store.add_start(wall_ms()),
         });
         Runtime {
             leases: Leases::start(Arc::clone(&node)),

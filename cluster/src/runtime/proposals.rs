@@ -112,13 +112,10 @@ impl Route for ToLeader {
 
     fn ended(&self, refusal: Option<Refusal>) {
         match refusal {
-            // All versions end this refusal with these words.
-            Some(Refusal::ForEver(why)) if why.ends_with("its disk is an older copy") => {
-                self.node.die_in_quarantine(&Quarantine {
-                    cause: Cause::Outdated,
-                    why,
-                })
-            }
+            Some(Refusal::OlderCopy(why)) => self.node.die_in_quarantine(&Quarantine {
+                cause: Cause::Outdated,
+                why,
+            }),
             Some(Refusal::ForEver(why)) => self.node.die_banned(why),
             Some(Refusal::Now(why)) => self.node.die(FatalError::Refused(why)),
             None => {}

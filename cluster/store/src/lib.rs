@@ -8,6 +8,7 @@ pub mod quarantine;
 pub mod recovery;
 mod rejoin;
 mod reserve;
+mod starts;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -146,6 +147,11 @@ impl Store {
                 Err(StoreError::Refused(dir.to_owned(), why))
             }
         }
+    }
+
+    /// Records a start of the node, and returns the times of the last ones, oldest first.
+    pub fn add_start(&self, now_ms: u64) -> Vec<u64> {
+        starts::add(&self.dir, now_ms)
     }
 
     /// Records that this node has left its cluster permanently.

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotte_api::backlogs::{BacklogLimit, FirstLimit};
+use flotte_api::troubles::{ProblemDetail, sentences};
 use flotte_cluster::handle::{BacklogBudget, Cluster, GroupCopies};
 use flotte_cluster::id::GroupId;
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_core::metrics::Count;
 use metrics::counter;
 use tracing::warn;
@@ -125,15 +127,16 @@ impl Watcher {
         {
             self.budget_warnings
                 .add(String::new(), || sentence.clone(), 0);
-            problems.push(sentence);
+            problems.push(Kind::BacklogFillsUp.says(sentence));
         }
         for (key, sentence) in self.expiry_warnings(cluster) {
             self.budget_warnings.add(key, || sentence.clone(), 0);
-            problems.push(sentence);
+            problems.push(Kind::BacklogExpires.says(sentence));
         }
         let first_limit = self.first_limit(cluster, &urgent, pressure.as_ref());
         self.note(&urgent, dropped);
         self.log_due(now);
+        let details = Vec::from_iter(problems.into_iter().map(ProblemDetail::from));
         Findings {
             urgent: urgent.into_iter().map(|one| one.backlog).collect(),
             unattended_dropped_per_s,
@@ -144,7 +147,8 @@ impl Watcher {
                 .collect(),
             notice: Notice {
                 node,
-                problems,
+                problems: sentences(&details),
+                details,
                 pressure,
                 first_limit,
             },
@@ -283,13 +287,13 @@ impl Watcher {
             let (queue, limit) = (&one.backlog, one.backlog.limit?);
             Some((
                 queue.full_in_s?,
-                words::limit_of(limit, &words::owner(&queue.name, queue.shared)),
+                words::limit_of_queue(limit, &queue.name, queue.shared),
             ))
         });
         let of_node = pressure.and_then(|budget| {
             Some((
                 budget.full_in_s?,
-                words::limit_of(budget.limit, &format!("node {}", cluster.node_name())),
+                words::limit_of_node(budget.limit, &cluster.node_name()),
             ))
         });
         let is_growing = of_queue.is_some() || of_node.is_some();
@@ -374,7 +378,7 @@ fn needs_warning(one: &Urgent) -> bool {
     !one.is_overflowing && is_own && one.backlog.full_in_s < Some(WARN_S)
 }
 
-fn problems(urgent: &[Urgent]) -> Vec<String> {
+fn problems(urgent: &[Urgent]) -> Vec<Problem> {
     let mut named = BTreeSet::new();
     let mut all = urgent
         .iter()
@@ -383,16 +387,15 @@ fn problems(urgent: &[Urgent]) -> Vec<String> {
             !one.is_lane || named.insert(words::owner(&one.backlog.name, one.backlog.shared))
         });
     let sentence = |one: &Urgent| {
-        let words = if one.is_overflowing {
-            words::overflows
+        if one.is_overflowing {
+            Kind::QueueFull.says(words::overflows(one))
         } else {
-            words::fills
-        };
-        words(one)
+            Kind::BacklogFillsUp.says(words::fills(one))
+        }
     };
-    let mut problems: Vec<String> = all.by_ref().take(NAMED_MAX).map(sentence).collect();
+    let mut problems: Vec<Problem> = all.by_ref().take(NAMED_MAX).map(sentence).collect();
     if all.next().is_some() {
-        problems.push("further queues are full or will be soon: `flotte ctl sessions` and `flotte ctl shares` show them".into());
+        problems.push(Kind::BacklogFillsUp.says("further queues are full or will be soon: `flotte ctl sessions` and `flotte ctl shares` show them"));
     }
     problems
 }

@@ -121,18 +121,19 @@ pub(super) fn has_ended(one: &EndedBacklog) -> String {
     }
 }
 
-pub(super) fn limit_of(limit: BacklogLimit, whose: &str) -> String {
+pub(super) fn limit_of_queue(limit: BacklogLimit, name: &str, is_shared: bool) -> String {
+    let mut key = key(limit);
     // A sink has its own limits among its settings.
-    let is_own =
-        matches!(limit, BacklogLimit::Messages | BacklogLimit::Bytes) && whose.contains("sink `");
-    format!(
-        "`{}` for {whose}",
-        if is_own {
-            key(limit).trim_start_matches("session.")
-        } else {
-            key(limit)
-        }
-    )
+    if matches!(limit, BacklogLimit::Messages | BacklogLimit::Bytes)
+        && LaneId::fits(name.as_bytes())
+    {
+        key = key.trim_start_matches("session.");
+    }
+    format!("`{key}` for {}", owner(name, is_shared))
+}
+
+pub(super) fn limit_of_node(limit: BacklogLimit, node: &str) -> String {
+    format!("`{}` for node {node}", key(limit))
 }
 
 /// Names the limit that binds, and says what to do.

@@ -2,6 +2,7 @@
 
 use flotte_api::nodes::Finding;
 use flotte_auth::summary::UsersSummary;
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +29,27 @@ impl Access {
         Self {
             users: shared.auth.summary(),
             rules: shared.router.acl().rules().map(|rules| rules.digest()),
-            ignores_users: !shared.auth.has_cluster_users()
-                && shared.cluster().read_users(|users| users.user_count() > 0),
+            ignores_users: ignored_users(shared).is_some(),
             has_cluster_users: shared.auth.has_cluster_users(),
             conflicting_users: shared.auth.conflicting_users(),
         }
     }
+}
+
+/// `None` unless the cluster stores users, and this node lacks `auth.cluster`.
+pub(crate) fn ignored_users(shared: &Shared) -> Option<Problem> {
+    let is_ignoring = !shared.auth.has_cluster_users()
+        && shared.cluster().read_users(|users| users.user_count() > 0);
+    is_ignoring.then(|| lacks_cluster_users().problem(Kind::UsersIgnored))?
+}
+
+fn lacks_cluster_users() -> Judgement {
+    let found = "the node lacks `auth.cluster`, so it ignores the users and roles of the cluster";
+    Judgement::warn(
+        "access",
+        found,
+        "add the table `[auth.cluster]` to its configuration, and restart it",
+    )
 }
 
 /// Compares each node with what most nodes have, so that the one that differs is blamed.
@@ -48,14 +64,7 @@ pub(crate) fn compare(all: &[(&str, Access)]) -> Vec<Finding> {
         if access.ignores_users
             || !access.has_cluster_users && all.iter().any(|(_, other)| other.has_cluster_users)
         {
-            let found =
-                "the node lacks `auth.cluster`, so it ignores the users and roles of the cluster";
-            return Judgement::warn(
-                "access",
-                found,
-                "add the table `[auth.cluster]` to its configuration, and restart it",
-            )
-            .at(node);
+            return lacks_cluster_users().at(node);
         }
         if let count @ 1.. = access.conflicting_users {
             let found = format!(

@@ -1,6 +1,7 @@
 //! The result of one check, before it gets the name of its node.
 
 use flotte_api::nodes::{Finding, Verdict};
+use flotte_cluster::problem::{Kind, Problem};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -53,6 +54,10 @@ impl Judgement {
     /// What is the matter and what to do. `None` if all is well.
     pub fn sentence(&self) -> Option<String> {
         Some(format!("{}: {}", self.finding, self.advice.as_ref()?))
+    }
+
+    pub fn problem(&self, kind: Kind) -> Option<Problem> {
+        Some(kind.says(self.sentence()?))
     }
 
     pub fn at(self, node: &str) -> Finding {

@@ -15,7 +15,7 @@ const CLIENTS_FEW: usize = 10_000;
 /// A disk is nearly full when this is left before it counts as full. On a small volume, a tenth of it counts.
 const DISK_MARGIN_BYTES: u64 = 1 << 30;
 /// A durable publish waits for a sync.
-const SYNC_SLOW_MS: f64 = 100.0;
+pub(crate) const SYNC_SLOW_MS: f64 = 100.0;
 /// With syncs this slow, elections and leases fail.
 const SYNC_TOO_SLOW_MS: f64 = 1_000.0;
 /// A certificate ends soon below this. Automatic renewals of 90-day certificates come earlier.

@@ -1,6 +1,8 @@
 //! What the request handlers share: handles of the node's parts, and the state that the admin API keeps itself.
 
 pub(crate) mod baselines;
+pub(crate) mod incidents;
+pub(crate) mod lasting;
 pub(crate) mod near_limits;
 pub(crate) mod outlook;
 pub(crate) mod samples;

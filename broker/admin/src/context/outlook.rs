@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotte_api::backlogs::{Backlog, BacklogLimit, BacklogRoom, FirstLimit};
+use flotte_api::troubles::ProblemDetail;
 use flotte_cluster::id::GroupId;
 use flotte_core::state::Shared;
 use parking_lot::Mutex;
@@ -38,7 +39,9 @@ pub(crate) struct Findings {
 #[serde(default)]
 pub(crate) struct Notice {
     pub(crate) node: String,
+    /// The sentences of `details`. A node of 0.5.0 sends and reads only these.
     pub(crate) problems: Vec<String>,
+    pub(crate) details: Vec<ProblemDetail>,
     /// `None` if the node's budget neither fills up nor is tight.
     pub(crate) pressure: Option<Pressure>,
     pub(crate) first_limit: Option<FirstLimit>,

@@ -8,6 +8,8 @@ use flotte_core::state::Shared;
 use flotte_transport::{CertificateSummary, NodeTls, Tls};
 
 use super::baselines::Baselines;
+use super::incidents::Incidents;
+use super::lasting::Lasting;
 use super::near_limits::NearLimits;
 use super::outlook::Outlook;
 use super::samples::Samples;
@@ -19,6 +21,8 @@ pub struct Vitals {
     pub(crate) started_ms: u64,
     pub(crate) samples: Samples,
     pub(crate) outlook: Outlook,
+    pub(crate) incidents: Incidents,
+    pub(crate) lasting: Lasting,
     pub(crate) near_limits: NearLimits,
     pub(crate) unspread: UnspreadWork,
     pub(crate) measurements: Measurements,
@@ -38,6 +42,8 @@ impl Vitals {
             started_ms: wall_ms().saturating_sub(uptime_ms),
             samples: Samples::default(),
             outlook: Outlook::default(),
+            incidents: Incidents::default(),
+            lasting: Lasting::default(),
             near_limits: NearLimits::default(),
             unspread: UnspreadWork::default(),
             measurements: Measurements::default(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{
-    Counter, CounterFn, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
+    Counter, CounterFn, Gauge, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder,
     SharedString, Unit,
 };
 
@@ -23,6 +23,12 @@ pub static TAPPED: Tapped = Tapped {
     commit: Observations::new(),
     fsync: Observations::new(),
     proposals: AtomicU64::new(0),
+    leases_lost: AtomicU64::new(0),
+    damaged_files: AtomicU64::new(0),
+    clients_refused: AtomicU64::new(0),
+    proxies_refused: AtomicU64::new(0),
+    admin_requests_refused: AtomicU64::new(0),
+    backlog_expired: AtomicU64::new(0),
 };
 
 /// The copied metrics, summed over their labels.
@@ -37,6 +43,15 @@ pub struct Tapped {
     pub fsync: Observations,
     /// Batches proposed to the leaders on this node since it started.
     pub proposals: AtomicU64,
+    pub leases_lost: AtomicU64,
+    pub damaged_files: AtomicU64,
+    /// Clients that a limit has kept out. Memory and open files do not count.
+    pub clients_refused: AtomicU64,
+    /// Connections without a valid PROXY header.
+    pub proxies_refused: AtomicU64,
+    pub admin_requests_refused: AtomicU64,
+    /// Messages that have expired with their session.
+    pub backlog_expired: AtomicU64,
 }
 
 /// The durations that were observed since they were last taken.
@@ -95,12 +110,19 @@ impl<R: Recorder> Recorder for Tap<R> {
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
         let counter = self.0.register_counter(key, metadata);
-        match key.name() {
-            "flotte_raft_proposals_total" => {
-                Counter::from_arc(Arc::new(Tee(counter, &TAPPED.proposals)))
+        let copy = match (key.name(), key.labels().next().map(Label::value)) {
+            ("flotte_raft_proposals_total", _) => &TAPPED.proposals,
+            ("flotte_leases_lost_total", _) => &TAPPED.leases_lost,
+            ("flotte_damaged_files_total", _) => &TAPPED.damaged_files,
+            ("flotte_connects_total", Some("too_many" | "pending_full" | "kept" | "will")) => {
+                &TAPPED.clients_refused
             }
-            _ => counter,
-        }
+            ("flotte_connects_total", Some("proxy")) => &TAPPED.proxies_refused,
+            ("flotte_admin_requests_refused_total", _) => &TAPPED.admin_requests_refused,
+            ("flotte_backlog_expired_total", _) => &TAPPED.backlog_expired,
+            _ => return counter,
+        };
+        Counter::from_arc(Arc::new(Tee(counter, copy)))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {

@@ -62,10 +62,13 @@ impl Membership {
     /// Tells whether a join was refused because of a member with the name and the address of this node.
     fn waits_for_predecessor(&self, response: &ProbeResponse) -> bool {
         let ours = self.node.identity.hello();
-        let is_predecessor =
-            |member: &Member| member.name == ours.name && member.advertise == ours.advertise;
-        response.refused.starts_with("a member of this name is up")
-            && response.members.iter().any(is_predecessor)
+        let is_predecessor = |member: &Member| {
+            member.up
+                && member.node_id != ours.node_id
+                && member.name == ours.name
+                && member.advertise == ours.advertise
+        };
+        !response.refused.is_empty() && response.members.iter().any(is_predecessor)
     }
 
     fn bans(&self, response: &ProbeResponse) -> bool {

@@ -45,6 +45,11 @@ impl<'a> Absence<'a> {
             .expect("an absence has a node")
     }
 
+    /// The name of the zone or of the node.
+    pub fn name(&self) -> &'a str {
+        self.zone.unwrap_or(&self.latest().name)
+    }
+
     pub fn advice(&self, now_ms: u64) -> String {
         let offer = self.latest().offer_of_removal(now_ms);
         let names = Vec::from_iter(self.nodes.iter().map(|node| &*node.name)).join(", ");

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_base::problem::Problem;
 use flotte_cluster_base::replica::{Joint, Role};
 use flotte_cluster_state::comparisons::Outcome;
 use flotte_cluster_steps::link::Queued;
@@ -121,10 +122,10 @@ pub struct Status {
     pub without_quorum: Vec<GroupId>,
     /// The last comparison of each local replica with its leader.
     pub comparisons: Vec<(GroupId, Outcome)>,
-    /// One sentence per problem. Empty if the cluster is healthy.
-    pub problems: Vec<String>,
-    /// The problems that name a node in quarantine, or a copy of this node.
-    pub quarantined: Vec<String>,
+    /// The most urgent comes first. Empty if the cluster is healthy.
+    pub problems: Vec<Problem>,
+    /// The wall-clock times of the last starts from this data directory, oldest first.
+    pub starts_ms: Vec<u64>,
     /// The numbers of routes to nodes, to members of shared subscriptions, and to session groups.
     pub routes: (usize, usize, usize),
     /// The number and bytes of retained messages.

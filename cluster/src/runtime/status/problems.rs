@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_base::problem::{Kind, Problem};
 use flotte_cluster_state::meta::ReplicaSet;
 
 use super::absence::Absence;
@@ -45,67 +46,67 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
-    /// Returns one sentence per problem.
-    pub fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         self.this_node(&mut problems);
         if let Some((free, needed)) = self.full {
-            problems.push(format!(
+            problems.push(Kind::DiskFull.says(format!(
                 "the disk of this node is full: {} MiB are free and {} MiB are needed; retained messages and new clients are refused \
                  until you make room on the volume of its data directory, or delete retained messages",
                 free >> 20,
                 needed >> 20
-            ));
+            )));
         } else if !self.full_groups.is_empty() {
-            problems.push(format!(
+            problems.push(Kind::GroupFull.says(format!(
                 "most replicas of {} are on nodes without free disk space or memory, so their new clients and messages are refused: \
                  `flotte ctl doctor` names those nodes",
                 groups_named(self.full_groups)
-            ));
+            )));
         }
         self.quorums(&mut problems);
         self.changing(&mut problems);
         self.other_nodes(&mut problems);
         self.lags(&mut problems);
         if !self.growing.is_empty() {
-            problems.push(format!(
+            problems.push(Kind::ReplicasMissing.says(format!(
                 "replicas of {} are still being placed: do not stop another node before that is finished",
                 groups_named(self.growing)
-            ));
+            )));
         }
         self.departures(&mut problems);
         self.times(&mut problems);
         if self.nodes.len() == 2 {
-            problems.push("two nodes tolerate no failure: add a third".into());
+            problems.push(Kind::NoNodeToSpare.says("two nodes tolerate no failure: add a third"));
         }
         problems
     }
 
-    fn this_node(&self, problems: &mut Vec<String>) {
+    fn this_node(&self, problems: &mut Vec<Problem>) {
         match self.state {
             State::Up | State::Left => return,
-            State::Joining => problems.push(format!(
+            State::Joining => problems.push(Kind::NotUp.says(format!(
                 "this node is not up: {}; if this lasts, see its log, and check the network with `flotte ctl doctor`",
                 self.progress
-            )),
+            ))),
             State::NoQuorum => {
                 let since = self.unleased_ms.map(|ms| format!(" for {}", duration(ms)));
-                problems.push(format!(
+                problems.push(Kind::NoLease.says(format!(
                     "this node has had no lease to serve{}, as {}: it does not read from clients until it reaches a \
                      majority again; check the other nodes and the network with `flotte ctl doctor`, as a restart does not help",
                     since.unwrap_or_default(),
                     self.why_unleased()
-                ));
+                )));
             }
         }
         problems.extend(self.trouble.iter().map(|trouble| {
-            format!("{trouble}; check `cluster.discover_dns` and the records in DNS")
+            Kind::Discovery.says(format!(
+                "{trouble}; check `cluster.discover_dns` and the records in DNS"
+            ))
         }));
         if !self.nodes.is_empty() {
-            problems.push(
-                "this node's information about other nodes may be old: ask a node that is up"
-                    .into(),
-            );
+            problems.push(Kind::OldView.says(
+                "this node's information about other nodes may be old: ask a node that is up",
+            ));
         }
     }
 
@@ -137,42 +138,42 @@ impl View<'_> {
     }
 
     /// Reports voter changes. They are normally short, but an interrupted change reduces the group's fault tolerance.
-    fn changing(&self, problems: &mut Vec<String>) {
+    fn changing(&self, problems: &mut Vec<Problem>) {
         let names = |ids: &BTreeSet<NodeId>| {
             let names: Vec<String> = ids.iter().map(|id| self.name(*id)).collect();
             names.join(", ")
         };
         for group in self.groups {
             let Some(joint) = &group.joint else { continue };
-            problems.push(format!(
+            problems.push(Kind::VotersChange.says(format!(
                 "the voters of {} change from {} to {}: until that is finished it needs a majority of both, so do not \
                  stop any of them",
                 groups_named(&[group.id]),
                 names(&joint.old),
                 names(&joint.new)
-            ));
+            )));
         }
     }
 
     /// Reports groups without a reachable quorum or without a leader.
-    fn quorums(&self, problems: &mut Vec<String>) {
+    fn quorums(&self, problems: &mut Vec<Problem>) {
         let effect = match self.state {
             State::Up => "clients whose sessions are in a group without a quorum cannot connect: ",
             _ => "",
         };
         let lost = self.lost_quorums(|_| true).into_iter();
-        problems.extend(lost.map(|lost| format!("{lost}; {effect}{WAY_OUT}")));
+        problems.extend(lost.map(|lost| Kind::NoQuorum.says(format!("{lost}; {effect}{WAY_OUT}"))));
         let groups = self.groups.iter().filter(|group| group.leader.is_none());
         let leaderless =
             groups.filter(|group| !group.voters.is_empty() && !self.lacks_quorum(group));
         let mut leaderless: Vec<GroupId> = leaderless.map(|group| group.id).collect();
         leaderless.retain(|id| !self.without_quorum.contains(id));
         if !leaderless.is_empty() {
-            problems.push(format!(
+            problems.push(Kind::NoLeader.says(format!(
                 "no leader of {}: an election is in progress; if it takes more than some seconds, check the network and the \
                  disks with `flotte ctl doctor`",
                 groups_named(&leaderless)
-            ));
+            )));
         }
     }
 
@@ -231,23 +232,26 @@ impl View<'_> {
         voters.filter(|id| !self.is_reached(*id)).collect()
     }
 
-    fn other_nodes(&self, problems: &mut Vec<String>) {
+    fn other_nodes(&self, problems: &mut Vec<Problem>) {
         for absence in Absence::all(self.nodes, |node| node.id != self.me) {
             let (since, advice) = (self.since(absence.latest()), absence.advice(self.now_ms));
-            problems.push(format!("{absence} since {since}: {advice}"));
+            problems.push(
+                Kind::NodeDown
+                    .says_of(absence.name(), format!("{absence} since {since}: {advice}")),
+            );
         }
         for node in self.nodes.iter().filter(|node| node.id != self.me) {
             let NodeStatus { name, address, .. } = node;
             if node.up && !node.connected {
-                problems.push(format!(
+                problems.push(Kind::NodeUnreached.says_of(name, format!(
                     "node {name} ({address}) counts as up, but this node does not reach it: check that it runs, and find \
                      out why its port does not answer with `flotte ctl doctor`"
-                ));
+                )));
             }
         }
     }
 
-    fn lags(&self, problems: &mut Vec<String>) {
+    fn lags(&self, problems: &mut Vec<Problem>) {
         let behind = self.behind.iter().map(|id| {
             let group = self.groups.iter().find(|group| group.id == *id);
             let group = group.map(|group| (group.committed, group.applied));
@@ -271,30 +275,30 @@ impl View<'_> {
                 0 => String::new(),
                 most => format!(", by up to {most} entries"),
             };
-            problems.push(format!(
+            problems.push(Kind::ReplicaBehind.says(format!(
                 "{who} has not caught up in {}{how_far}: do not stop another node before it has",
                 groups_named(&groups)
-            ));
+            )));
         }
     }
 
     /// Reports nodes with a different T. This only costs time, because the leader uses the longer of its T and the node's T.
-    fn times(&self, problems: &mut Vec<String>) {
+    fn times(&self, problems: &mut Vec<Problem>) {
         let mine = self.nodes.iter().find(|node| node.id == self.me);
         let Some(mine) = mine.map(|me| me.down_after_ms).filter(|ms| *ms > 0) else {
             return;
         };
         let others = self.nodes.iter().filter(|node| node.down_after_ms > 0);
         for node in others.filter(|node| node.down_after_ms != mine) {
-            problems.push(format!(
+            problems.push(Kind::TimeoutsDiffer.says(format!(
                 "node {} has `cluster.node_down_after_ms` = {}, this one {mine}: it should be the same on all nodes, so \
                  change it and restart them one by one",
                 node.name, node.down_after_ms
-            ));
+            )));
         }
     }
 
-    fn departures(&self, problems: &mut Vec<String>) {
+    fn departures(&self, problems: &mut Vec<Problem>) {
         for node in self.nodes {
             let name = &node.name;
             if node.leaving {
@@ -308,15 +312,15 @@ impl View<'_> {
                     }
                     (None, _) => format!("{left} of its replicas have to move first"),
                 };
-                problems.push(format!(
+                problems.push(Kind::NodeLeaving.says_of(name, format!(
                     "node {name} is leaving the cluster: {how_far}; keep it running, or cancel with `flotte ctl leave --stay {name}`"
-                ));
+                )));
             }
             if node.draining && node.up {
-                problems.push(format!(
+                problems.push(Kind::NodeDraining.says_of(name, format!(
                     "node {name} is draining: its clients go to other nodes, and it takes no new ones; end that with \
                      `flotte ctl drain --undo --node {name}` or a restart, or make room if its disk is full"
-                ));
+                )));
             }
         }
     }
@@ -476,7 +480,7 @@ mod tests {
                 full: self.full,
                 full_groups: &self.full_groups,
             };
-            view.problems()
+            view.problems().into_iter().map(|one| one.text).collect()
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotte_cluster_base::clock::wall_ms;
 use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_base::problem::{Kind, Problem};
 use flotte_cluster_raft::Group;
 
 use super::comparisons::outcomes;
@@ -24,8 +25,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 pub struct Reporter {
     pub node: Arc<Node>,
     pub membership: Arc<Membership>,
-    /// The wall-clock time at which this process started.
-    pub started_ms: u64,
+    /// The wall-clock times of the last starts. The last is that of this process.
+    pub starts_ms: Vec<u64>,
 }
 
 impl Reporter {
@@ -47,7 +48,11 @@ impl Reporter {
             node_id: node.id,
             node_name: node.config.node_name.clone(),
             incarnation: node.identity.incarnation(),
-            uptime: Duration::from_millis(wall_ms().saturating_sub(self.started_ms)),
+            uptime: Duration::from_millis(
+                self.starts_ms
+                    .last()
+                    .map_or(0, |start| wall_ms().saturating_sub(*start)),
+            ),
             state: match &incarnation {
                 _ if self.membership.left.load(Ordering::Acquire) => State::Left,
                 None => State::Joining,
@@ -70,10 +75,10 @@ impl Reporter {
             feature_level: meta.feature_level(),
             disk: node.disk.usage(),
             disk_full: node.disk.is_full(),
+            starts_ms: self.starts_ms.clone(),
             ..Status::default()
         };
         drop(meta);
-        status.quarantined = quarantine::probes::problems(node);
         status.comparisons = outcomes(node);
         if let Some(incarnation) = incarnation {
             status.growing = growing(node, &incarnation);
@@ -154,7 +159,7 @@ impl Reporter {
         all
     }
 
-    fn problems(&self, status: &Status) -> Vec<String> {
+    fn problems(&self, status: &Status) -> Vec<Problem> {
         let placement = self.node.meta.read().placement().clone();
         let view = View {
             held_back: &self.membership.held_back(),
@@ -183,11 +188,16 @@ impl Reporter {
         let failure = self.node.recovery.failure.as_ref();
         let failure =
             failure.map(|why| format!("{why}; mend that, then repeat `flotte ctl recover`"));
-        let urgent = [fatal, failure, self.membership.rival()].into_iter();
-        let disks = status.quarantined.iter().cloned().chain(self.own_disk());
-        let problems = urgent.flatten().chain(disks).chain(view.problems());
-        let problems = problems.chain(self.silent_groups(status));
-        problems.chain(self.unfit_groups()).collect()
+        let of = |kind: Kind| move |text: String| kind.says(text);
+        let mut problems = Vec::from_iter(fatal.map(of(Kind::Fatal)));
+        problems.extend(failure.map(of(Kind::RecoveryFailed)));
+        problems.extend(self.membership.rival().map(of(Kind::RivalCluster)));
+        let quarantined = quarantine::probes::problems(&self.node).into_iter();
+        problems.extend(quarantined.map(of(Kind::Quarantine)));
+        problems.extend(self.own_disk().chain(view.problems()));
+        problems.extend(self.silent_groups(status).map(of(Kind::GroupSilent)));
+        problems.extend(self.unfit_groups().into_iter().map(of(Kind::ReplicaUnfit)));
+        problems
     }
 
     /// A group may have a quorum and a leader, and still commit nothing.
@@ -206,15 +216,19 @@ impl Reporter {
         })
     }
 
-    fn own_disk(&self) -> impl Iterator<Item = String> {
+    fn own_disk(&self) -> impl Iterator<Item = Problem> {
         let damaged = "a file of this node is damaged, and is being replaced: do not restart the node meanwhile, and check its disk";
         let unchecked = "`cluster.accept_old_disk` is set, so this node could start with outdated data: remove the key, and restart the node";
         let (disk, config) = (&self.node.disk, &self.node.config);
         let all = [
-            disk.is_damaged.load(Ordering::Relaxed).then_some(damaged),
-            config.accept_old_disk.then_some(unchecked),
+            disk.is_damaged
+                .load(Ordering::Relaxed)
+                .then(|| Kind::DiskDamaged.says(damaged)),
+            config
+                .accept_old_disk
+                .then(|| Kind::DiskUnchecked.says(unchecked)),
         ];
-        all.into_iter().flatten().map(str::to_owned)
+        all.into_iter().flatten()
     }
 
     /// One sentence for each member that has refused a replica.

@@ -9,6 +9,10 @@ use flotte_proto::{Batch, Hello, Join, Leaving};
 use super::commands::read_command;
 use super::state::MetaState;
 
+/// Ends the refusal of a node that runs on an older copy of its disk. Released nodes send and expect only these words, so they are a
+/// part of the protocol. The proposer turns them into a kind.
+pub const OLDER_COPY: &str = "its disk is an older copy";
+
 impl MetaState {
     /// Rejects a batch unless it comes from a member, and from the process recorded for its incarnation. This runs before the
     /// ledger, which forgets removed members and would mistake an Up from an older copy of a disk for a retry.
@@ -124,6 +128,6 @@ impl MetaState {
 
 fn older_copy(incarnation: u64, recorded: u64) -> R {
     R::Banned(format!(
-        "incarnation {incarnation} is not above the recorded {recorded}: an old disk was restored, its disk is an older copy"
+        "incarnation {incarnation} is not above the recorded {recorded}: an old disk was restored, {OLDER_COPY}"
     ))
 }

@@ -31,6 +31,7 @@ mod testing;
 mod tests;
 mod users;
 
+pub use admission::OLDER_COPY;
 pub use ban::{Ban, BanTarget, IpNetwork};
 pub use bans::Bans;
 pub(crate) use commands::parse_topic;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_state::ledger::{BatchStream, WINDOW};
+use flotte_cluster_state::meta::OLDER_COPY;
 use flotte_proto::{Batch, BatchReply, batch_reply};
 
 use super::Reply;
@@ -80,6 +81,9 @@ pub enum Refusal {
     /// The node's id is banned permanently.
     #[error("{0}")]
     ForEver(String),
+    /// The node runs on an older copy of its disk.
+    #[error("{0}")]
+    OlderCopy(String),
 }
 
 /// The proposer of one node for one group.
@@ -175,6 +179,9 @@ impl<T> Core<T> {
             }
             Some(batch_reply::Result::Stale(_)) => Outcome::Stale,
             Some(batch_reply::Result::Refused(why)) => Outcome::Refused(Refusal::Now(why)),
+            Some(batch_reply::Result::Banned(why)) if why.ends_with(OLDER_COPY) => {
+                Outcome::Refused(Refusal::OlderCopy(why))
+            }
             Some(batch_reply::Result::Banned(why)) => Outcome::Refused(Refusal::ForEver(why)),
             None => {
                 self.handle_lost(sequence);

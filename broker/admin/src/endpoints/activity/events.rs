@@ -158,9 +158,9 @@ impl EventsOf {
 }
 
 fn found(node: &str, event: &Event) -> TimedEvent {
-    let waited_ms = match &event.what {
-        What::Connected(connected) => connected.waited_ms,
-        _ => 0,
+    let (waited_ms, session_present) = match &event.what {
+        What::Connected(connected) => (connected.waited_ms, Some(connected.resumed)),
+        _ => (0, None),
     };
     TimedEvent {
         at_us: event.at_us,
@@ -172,6 +172,7 @@ fn found(node: &str, event: &Event) -> TimedEvent {
             reason: event.reason().map(str::to_owned),
             detail: Some(event.detail()),
             address: event.address.map(|address| address.to_string()),
+            session_present,
             count: event.count(),
         },
     }

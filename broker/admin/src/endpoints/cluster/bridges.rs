@@ -4,11 +4,13 @@ use axum::Json;
 use axum::extract::{Query, State};
 use flotte_api::bridges::{Bridge, BridgeQueue, BridgeState};
 use flotte_api::page::{Page, PageQuery};
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_config::bridge::{Config, Direction};
 use flotte_core::state::{BridgeStatus, Shared, Way, queue_id};
 use metrics::{counter, gauge};
 use serde::{Deserialize, Serialize};
 
+use super::troubles::LAG_MS_MAX;
 use crate::context::Context;
 use crate::queries;
 use crate::queries::paging::{self, First, Listed, Part, Window};
@@ -39,14 +41,18 @@ pub(crate) fn record(shared: &Shared) {
     }
 }
 
-/// One sentence for each bridge that this node holds and that does not work.
-pub(crate) fn problems(shared: &Shared) -> impl Iterator<Item = String> {
-    shared.bridges.all().iter().filter_map(|status| {
-        let line = status.remote();
-        let (name, state, why) = (&status.name, line.state.name(), line.error?);
-        Some(format!(
-            "the bridge {name} is {state} ({why}): see `flotte ctl bridges`"
-        ))
+/// The bridges that this node holds, and that do not work or are far behind.
+pub(crate) fn problems(shared: &Shared) -> impl Iterator<Item = Problem> {
+    let all = shared.config.bridges.iter().zip(shared.bridges.all());
+    all.filter_map(|(config, status)| {
+        let (name, line) = (&status.name, status.remote());
+        if let Some(why) = line.error {
+            let state = line.state.name();
+            return Some(Kind::BridgeDown.says(format!("the bridge {name} is {state} ({why}): see `flotte ctl bridges`")));
+        }
+        let is_behind = line.state != BridgeState::Unheld && queue_of(shared, config)?.lag_ms > LAG_MS_MAX;
+        let text = format!("the bridge {name} is more than five minutes behind: check its line and the remote broker, and see `flotte ctl bridges`");
+        is_behind.then(|| Kind::BridgeBehind.says_of(name, text))
     })
 }
 

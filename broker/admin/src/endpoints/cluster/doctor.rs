@@ -13,6 +13,7 @@ use flotte_api::nodes::Verdict;
 use flotte_api::page::PageQuery;
 use flotte_cluster::handle::{Absence, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_config::listener::ClientCert;
 use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
@@ -94,15 +95,20 @@ pub(crate) async fn doctor(
     nodes::page(all, examined.missing, &asked)
 }
 
-/// The sentences about what this node is running out of. They belong to its problems, too.
-pub(crate) fn shortages(context: &Context, status: &Status) -> Vec<String> {
-    let mut all = certificates(context);
+/// What this node is running out of. That belongs to its problems, too.
+pub(crate) fn shortages(context: &Context, status: &Status) -> Vec<Problem> {
+    let certificates = certificates(context).into_iter();
+    let mut all = Vec::from_iter(certificates.filter_map(|one| one.problem(Kind::Certificate)));
     // The cluster reports a full disk itself.
-    all.extend((!status.disk_full).then(|| machine::disk_space(&status.disk, false)));
+    if !status.disk_full {
+        all.extend(machine::disk_space(&status.disk, false).problem(Kind::DiskFilling));
+    }
     let files = machine::open_files(&open_files(&context.shared));
     // A low limit is no problem until it is reached.
-    all.extend((files.verdict == Verdict::Fail).then_some(files));
-    all.iter().filter_map(Judgement::sentence).collect()
+    if files.verdict == Verdict::Fail {
+        all.extend(files.problem(Kind::OpenFilesShort));
+    }
+    all
 }
 
 /// Asks a node to check itself.
@@ -138,23 +144,19 @@ impl queries::Query for Examine {
         let recent = vitals.samples.after(wall_ms().saturating_sub(JOURNAL_MS));
         let journal_ms = recent.iter().filter_map(|sample| sample.fsync_p99_ms);
         let serves = status.state == NodeState::Up;
-        // The node that asks reports those once.
-        let absent = Vec::from_iter(
-            Absence::all(&status.nodes, |node| node.id != status.node_id)
-                .iter()
-                .map(Absence::to_string),
-        );
-        let mut problems = troubles::of_operation(&context, &status);
-        problems.retain(|problem| !absent.iter().any(|start| problem.starts_with(start)));
-        problems.retain(|problem| !status.quarantined.contains(problem));
-        let advice =
-            "stop no other node, and delete no data before you know which copy is the newest";
-        judgements.extend(
-            status
-                .quarantined
-                .iter()
-                .map(|problem| Judgement::fail("quarantine", problem.clone(), advice)),
-        );
+        let mut problems = Vec::new();
+        for problem in troubles::of_operation(&context, &status) {
+            let advice =
+                "stop no other node, and delete no data before you know which copy is the newest";
+            match problem.kind {
+                // The node that asks reports those once.
+                Kind::NodeDown => {}
+                Kind::Quarantine => {
+                    judgements.push(Judgement::fail("quarantine", problem.text, advice))
+                }
+                _ => problems.push(problem.text),
+            }
+        }
         judgements.extend(has_damage.then(machine::damaged_files));
         judgements.extend(trusted.unwrap_or_default());
         judgements.extend([

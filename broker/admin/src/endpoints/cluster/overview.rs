@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use flotte_api::backlogs::BacklogRoom;
 use flotte_api::nodes::{NodeSamples, Overview, OverviewQuery, Sample, Trouble};
+use flotte_api::troubles::{ProblemDetail, sentences};
 use flotte_core::session::wall_ms;
 use flotte_mqtt::session::DropReason;
 use serde::{Deserialize, Serialize};
@@ -26,10 +27,13 @@ pub(crate) async fn overview(
 ) -> Json<Overview> {
     let since_ms = asked.since_ms.unwrap_or(0);
     let answers = queries::ask_all_within(&context.shared, &Recent { since_ms }, ANSWER_MAX).await;
-    let (mut nodes, mut problems) = (Vec::new(), Vec::new());
+    let (mut nodes, mut problems, mut recent_problems) = (Vec::new(), Vec::new(), Vec::new());
     for (node, report) in answers.given {
-        for text in report.problems {
-            add(&mut problems, &node, text);
+        for problem in ProblemDetail::received(&report.details, &report.problems) {
+            add(&mut problems, &node, problem);
+        }
+        for problem in report.recent {
+            add(&mut recent_problems, &node, problem);
         }
         let mut samples = report.samples.into_samples();
         for sample in &mut samples {
@@ -43,27 +47,28 @@ pub(crate) async fn overview(
         });
     }
     erased::sort_by(&mut nodes, |one, other| one.node.cmp(&other.node));
-    problems
-        .iter_mut()
-        .for_each(|problem| problem.nodes.sort_unstable());
     Json(Overview {
         interval_ms: INTERVAL_MS,
         now_ms: wall_ms(),
         nodes,
         problems,
+        recent_problems,
         missing: answers.missing,
     })
 }
 
 /// Lists a problem once, with all nodes that report it.
-fn add(problems: &mut Vec<Trouble>, node: &str, text: String) {
-    // Each node measures the downtime of a member by its own clock.
-    let matter = |text: &str| text.split(" is down since ").next().map(str::to_owned);
-    let new = matter(&text);
-    match problems.iter_mut().find(|known| matter(&known.text) == new) {
-        Some(known) => known.nodes.push(node.to_owned()),
+fn add(problems: &mut Vec<Trouble>, node: &str, problem: ProblemDetail) {
+    match problems
+        .iter_mut()
+        .find(|known| known.problem.is_same(&problem))
+    {
+        Some(known) => {
+            known.nodes.push(node.to_owned());
+            known.nodes.sort_unstable();
+        }
         None => problems.push(Trouble {
-            text,
+            problem,
             nodes: vec![node.to_owned()],
         }),
     }
@@ -78,7 +83,12 @@ pub(crate) struct Recent {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Report {
     samples: Columns,
+    /// The sentences of `details`. A node of 0.5.0 sends and reads only these.
     problems: Vec<String>,
+    #[serde(default)]
+    details: Vec<ProblemDetail>,
+    #[serde(default)]
+    recent: Vec<ProblemDetail>,
     #[serde(default)]
     backlog_room: Option<BacklogRoom>,
 }
@@ -88,9 +98,13 @@ impl queries::Query for Recent {
     type Answer = Report;
 
     async fn answer(self, context: Context) -> Report {
+        let status = context.shared.cluster().status();
+        let details = troubles::all(&context, &status);
         Report {
             samples: Columns::of(&context.vitals.samples.after(self.since_ms)),
-            problems: troubles::all(&context, &context.shared.cluster().status()),
+            problems: sentences(&details),
+            details,
+            recent: troubles::recent(&context, &status),
             backlog_room: Some(context.vitals.outlook.budget(&context.shared)),
         }
     }
@@ -186,7 +200,11 @@ mod tests {
             ("n1", "node n4 (b) is down since 5 s: start it"),
             ("n2", "node n3 (a) is down since 6 s: start it"),
         ] {
-            add(&mut problems, node, text.into());
+            add(
+                &mut problems,
+                node,
+                ProblemDetail::received(&[], &[text.into()]).remove(0),
+            );
         }
         let nodes: Vec<String> = problems.iter().map(|one| one.nodes.join(" ")).collect();
         assert_eq!(nodes, ["n1 n2", "n1"]);

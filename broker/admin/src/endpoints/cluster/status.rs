@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use flotte_api::backlogs::{BacklogRoom, FirstLimit};
 use flotte_api::status::{Group, Memory, Node, ThisNode, VoterChange};
+use flotte_api::troubles::{ProblemDetail, sentences};
 use flotte_cluster::handle::{NodeStatus, Role, State as NodeState, Status};
 use flotte_cluster::id::NodeId;
 
@@ -13,17 +14,15 @@ use crate::context::Context;
 use crate::time::rfc3339;
 
 pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::status::Status> {
-    let mut status = context.shared.cluster().status();
-    status.problems = troubles::all(&context, &status);
+    let status = context.shared.cluster().status();
+    let mut problems = troubles::all(&context, &status);
     let outlook = &context.vitals.outlook;
-    for problem in outlook
-        .heard()
-        .into_iter()
-        .flat_map(|notice| notice.problems)
-    {
-        // The leader of each lane reports the same queue.
-        if !status.problems.contains(&problem) {
-            status.problems.push(problem);
+    for notice in outlook.heard() {
+        for problem in ProblemDetail::received(&notice.details, &notice.problems) {
+            // The leader of each lane reports the same queue.
+            if !problems.iter().any(|known| known.is_same(&problem)) {
+                problems.push(problem);
+            }
         }
     }
     let clients = context.shared.registry.connected();
@@ -41,6 +40,9 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
         outlook.budget(&context.shared),
         outlook.first_limit(),
     );
+    model.problems = sentences(&problems);
+    model.problem_details = problems;
+    model.recent_problems = troubles::recent(&context, &status);
     model.unspread = context.vitals.unspread.all();
     Json(model)
 }
@@ -85,7 +87,9 @@ fn status_model(
         clients,
         feature_level: status.feature_level.number(),
         may_be_old: status.state != NodeState::Up,
-        problems: status.problems.clone(),
+        problems: Vec::new(),
+        problem_details: Vec::new(),
+        recent_problems: Vec::new(),
         survives: Losses::of(status).map(|losses| losses.model()),
         first_limit,
         moving_groups: status.moving.iter().map(|id| id.0).collect(),

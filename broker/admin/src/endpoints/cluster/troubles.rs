@@ -2,17 +2,21 @@
 //! to do. The list is polled, so nothing here visits sessions or waits for the disk or the network.
 
 use flotte_api::nodes::Sample;
+use flotte_api::troubles::ProblemDetail;
 use flotte_cluster::backup;
 use flotte_cluster::handle::Status;
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_core::session::wall_ms;
 use flotte_mqtt::session::DropReason;
 
 use super::doctor;
-use crate::checks::judgement::Judgement;
-use crate::checks::replicas;
+use crate::checks::{access, replicas};
 use crate::context::Context;
+use crate::context::incidents::{self, Tense};
 use crate::context::samples::{INTERVAL_MS, LINK_FULL};
 
+/// A sink or bridge whose oldest message has waited longer is behind.
+pub(crate) const LAG_MS_MAX: u64 = 300_000;
 /// How long a drop is reported.
 const DROPS_FOR_S: u64 = 30;
 
@@ -35,43 +39,71 @@ const DROPS: [(&str, &str); 3] = [
 ];
 
 /// All problems that this node knows of, the most urgent first.
-pub(crate) fn all(context: &Context, status: &Status) -> Vec<String> {
-    let agreement = replicas::agreement(status);
-    let mut problems: Vec<String> = agreement.iter().filter_map(Judgement::sentence).collect();
+pub(crate) fn all(context: &Context, status: &Status) -> Vec<ProblemDetail> {
+    let agreement = replicas::agreement(status).into_iter();
+    let mut problems =
+        Vec::from_iter(agreement.filter_map(|one| one.problem(Kind::ReplicasDiffer)));
     problems.extend(of_operation(context, status));
-    problems.extend_from_slice(&context.vitals.outlook.own().notice.problems);
-    problems.extend(doctor::shortages(context, status));
+    problems.extend(access::ignored_users(&context.shared));
+    let mut problems = details(problems);
+    problems.extend_from_slice(&context.vitals.outlook.own().notice.details);
+    problems.extend(details(doctor::shortages(context, status)));
     problems
 }
 
-/// The problems for which the doctor has no check of its own.
-pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<String> {
+/// What is over, but has happened lately.
+pub(crate) fn recent(context: &Context, status: &Status) -> Vec<ProblemDetail> {
+    let mut problems = context.vitals.incidents.problems(Tense::Past);
+    problems.extend(incidents::restarts(&status.starts_ms, wall_ms()));
+    details(problems)
+}
+
+fn details(problems: Vec<Problem>) -> Vec<ProblemDetail> {
+    problems.into_iter().map(ProblemDetail::from).collect()
+}
+
+/// The problems that the doctor reports as they are.
+pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<Problem> {
     let shared = &context.shared;
+    let of = |kind: Kind| move |text: String| kind.says(text);
     let mut problems = status.problems.clone();
-    problems.extend(context.reloader.problems());
-    problems.extend(shared.auth.outages());
+    problems.extend(
+        context
+            .reloader
+            .problems()
+            .into_iter()
+            .map(of(Kind::ReloadFailed)),
+    );
+    problems.extend(
+        shared
+            .auth
+            .outages()
+            .into_iter()
+            .map(of(Kind::LoginServiceDown)),
+    );
     problems.extend(super::bridges::problems(shared));
     problems.extend(crate::endpoints::sinks::state::problems(context));
-    problems.extend(shared.router.tracer().outage());
+    problems.extend(shared.router.tracer().outage().map(of(Kind::TracingDown)));
     if shared.cluster().is_restoring() {
-        problems.push(backup::Error::Unfinished.to_string());
+        problems.push(Kind::RestoreUnfinished.says(backup::Error::Unfinished.to_string()));
     }
     if shared.admission.is_short_of_memory() {
-        problems.push(
+        problems.push(Kind::MemoryShort.says(
             "the memory of this node is above `limits.memory_high_water`, so it refuses new clients and subscriptions, and slows \
-             publishers down: find long queues with `flotte ctl top --sort backlog`, add a node, or raise the limit"
-                .into(),
-        );
+             publishers down: find long queues with `flotte ctl top --sort backlog`, add a node, or raise the limit",
+        ));
     } else if shared.admission.is_high_water_eased() {
-        problems.push(
+        problems.push(Kind::MemoryShort.says(
             "the memory of this node stays near the default of `limits.memory_high_water`, so the node has raised that mark to \
-             90% of its memory: give it more memory, or add a node"
-                .into(),
-        );
+             90% of its memory: give it more memory, or add a node",
+        ));
     }
-    problems.extend(context.vitals.near_limits.problems(shared, status));
+    let limits = context.vitals.near_limits.problems(shared, status);
+    problems.extend(limits.into_iter().map(of(Kind::LimitNear)));
     let since_ms = wall_ms().saturating_sub(DROPS_FOR_S * 1_000);
-    problems.extend(drops(&context.vitals.samples.after(since_ms)));
+    problems.extend(drops(&context.vitals.samples.after(since_ms)).map(of(Kind::MessagesDropped)));
+    problems.extend(context.vitals.incidents.problems(Tense::Present));
+    problems.extend(context.vitals.lasting.problems());
     problems
 }
 
@@ -87,7 +119,40 @@ fn drops(samples: &[Sample]) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+
+    /// The rows of the table of kinds in the manual: the kind, and its alerts.
+    fn documented() -> Vec<(&'static str, &'static str)> {
+        let page = include_str!("../../../../../deploy/docs/reference/problems.md");
+        let rows = page
+            .lines()
+            .skip_while(|line| !line.starts_with("| kind |"))
+            .skip(2);
+        let cells = rows.map(|row| Vec::from_iter(row.split('|').map(str::trim)));
+        cells
+            .map(|cells| (cells[1].trim_matches('`'), cells[3]))
+            .collect()
+    }
+
+    #[test]
+    fn each_shipped_alert_has_a_kind_of_problem() {
+        let (kinds, alerts): (Vec<_>, Vec<_>) = documented().into_iter().unzip();
+        assert_eq!(
+            kinds,
+            Vec::from_iter(Kind::ALL.iter().map(|kind| kind.label()))
+        );
+        let mut alerts =
+            BTreeSet::from_iter(alerts.iter().flat_map(|cell| cell.split_terminator(", ")));
+        // No node is left to report it.
+        alerts.insert("FlotteClusterUnreachable");
+        let rules = include_str!("../../../../../deploy/prometheus/flotte.rules.yaml");
+        let shipped = rules
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("- alert: "));
+        assert_eq!(alerts, shipped.collect());
+    }
 
     #[test]
     fn only_drops_that_nobody_asked_for_are_a_problem() {

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use flotte_cluster::handle::{Role, Status};
+use flotte_cluster::problem::Kind;
 use flotte_core::metrics::ShareLags;
 use flotte_core::state::Shared;
 use flotte_core::sys::Census;
@@ -10,6 +11,7 @@ use metrics::{counter, gauge};
 
 use crate::checks::survival::Losses;
 use crate::context::Context;
+use crate::context::lasting::nearly_full_queues;
 
 /// The time left if nothing grows: a day.
 const LEFT_MAX_S: u64 = 86_400;
@@ -35,7 +37,11 @@ pub(crate) fn record(shared: &Shared) {
         .iter()
         .filter(|(_, one)| !one.differing.is_empty());
     gauge!("flotte_replicas_differing").set(differing.count() as f64);
-    gauge!("flotte_quarantined_nodes").set(status.quarantined.len() as f64);
+    let quarantined = status
+        .problems
+        .iter()
+        .filter(|one| one.kind == Kind::Quarantine);
+    gauge!("flotte_quarantined_nodes").set(quarantined.count() as f64);
     gauge!("flotte_feature_level").set(f64::from(status.feature_level.number()));
     gauge!("flotte_routes", "kind" => "node").set(status.routes.0 as f64);
     gauge!("flotte_routes", "kind" => "share").set(status.routes.1 as f64);
@@ -168,13 +174,7 @@ fn sessions(shared: &Shared) {
     }
     gauge!("flotte_copies_queued").set(census.copies as f64);
     let led = shared.cluster().led_sessions();
-    let shares = shared.cluster().share_queues().into_iter();
-    let full_shares = shares.filter(|(group, queue, _)| {
-        queue.is_nearly_full && led.iter().any(|one| one.group == *group)
-    });
-    let full_shares =
-        std::collections::BTreeSet::from_iter(full_shares.map(|(_, queue, _)| queue.share));
-    gauge!("flotte_queues_nearly_full").set(census.nearly_full as f64 + full_shares.len() as f64);
+    gauge!("flotte_queues_nearly_full").set(nearly_full_queues(shared, &census) as f64);
     let lag_ms = led.iter().map(|group| group.presence_lag_ms).max();
     gauge!("flotte_presence_lag_seconds").set(lag_ms.unwrap_or(0) as f64 / 1e3);
     let coming = led.iter().map(|group| group.coming);

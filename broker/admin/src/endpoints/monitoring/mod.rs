@@ -22,7 +22,7 @@ pub(crate) async fn readyz(State(context): State<Context>) -> Response {
     let status = context.shared.cluster().status();
     let mut reasons = Vec::new();
     if status.state != NodeState::Up {
-        reasons.extend(status.problems.iter().cloned());
+        reasons.extend(status.problems.iter().map(ToString::to_string));
         if reasons.is_empty() {
             reasons.push("this node is not up".to_owned());
         }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use flotte_api::sinks::{self as api, SinkQueue, SinkSettings, SinkState};
+use flotte_cluster::problem::{Kind, Problem};
 use flotte_cluster::sinks::Sink;
 use flotte_core::state::Shared;
 use flotte_sink::settings_of;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
+use crate::endpoints::cluster::troubles::LAG_MS_MAX;
 use crate::queries;
 
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -130,18 +132,56 @@ pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
     }
 }
 
-/// One sentence for each sink that this node cannot deliver.
-pub(crate) fn problems(context: &Context) -> impl Iterator<Item = String> {
-    let sinks = context.shared.cluster().sinks();
-    sinks.into_iter().filter_map(|sink| {
-        // Backticks are formatting in a sentence, and the error may quote a client.
-        let (name, plain) = (&sink.record.name, |why: String| why.replace('`', "'"));
-        if let Some(why) = context.sink_outages.error_of(&sink).map(plain) {
-            return Some(format!("the sink {name} is down ({why}): see `flotte ctl sinks`"));
-        }
-        let why = plain(context.sink_outages.covered_error_of(&sink)?);
-        Some(format!(
-            "other nodes send the sink {name} for this node, which cannot read a file ({why}): put it into `sinks.secrets_dir`"
-        ))
-    })
+/// The problems of all sinks, as far as this node's replicas and connections show them.
+pub(crate) fn problems(context: &Context) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for sink in context.shared.cluster().sinks() {
+        problems.extend(outage(context, &sink).or_else(|| delay(&context.shared, &sink)));
+        problems.extend(dead_letters(&context.shared, &sink));
+    }
+    problems
+}
+
+fn outage(context: &Context, sink: &Sink) -> Option<Problem> {
+    // Backticks are formatting in a sentence, and the error may quote a client.
+    let (name, plain) = (&sink.record.name, |why: String| why.replace('`', "'"));
+    if let Some(why) = context.sink_outages.error_of(sink).map(plain) {
+        return Some(Kind::SinkDown.says_of(
+            name,
+            format!("the sink {name} is down ({why}): see `flotte ctl sinks`"),
+        ));
+    }
+    let why = plain(context.sink_outages.covered_error_of(sink)?);
+    let text = format!(
+        "other nodes send the sink {name} for this node, which cannot read a file ({why}): put it into `sinks.secrets_dir`"
+    );
+    Some(Kind::SinkCovered.says_of(name, text))
+}
+
+fn delay(shared: &Shared, sink: &Sink) -> Option<Problem> {
+    let name = &sink.record.name;
+    let lanes = sink.lanes().iter().filter(|id| *id != sink.dead_lane());
+    let mut views = lanes.filter_map(|id| shared.cluster().sink_lane(id).ok()?.view());
+    let text = if sink.record.paused {
+        format!(
+            "the sink {name} is paused, so its messages wait until its queue is full: run `flotte ctl sinks resume {name}`"
+        )
+    } else if views.any(|view| view.lag_ms > LAG_MS_MAX) {
+        format!(
+            "the sink {name} is more than five minutes behind: check its target, and see `flotte ctl sinks`"
+        )
+    } else {
+        return None;
+    };
+    Some(Kind::SinkBehind.says_of(name, text))
+}
+
+fn dead_letters(shared: &Shared, sink: &Sink) -> Option<Problem> {
+    let view = shared.cluster().sink_lane(sink.dead_lane()).ok()?.view()?;
+    let (name, count) = (&sink.record.name, view.end - view.first);
+    let text = format!(
+        "the sink {name} has dead letters ({count}), which have not reached its target: read them with `flotte ctl sinks dead {name}`, \
+         then resend or drop them"
+    );
+    (count > 0).then(|| Kind::SinkDeadLetters.says_of(name, text))
 }

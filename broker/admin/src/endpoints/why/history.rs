@@ -90,10 +90,7 @@ impl ClientHistory {
         let ended = self.of(&[Kind::SubscribeRefused, Kind::Unsubscribed]);
         let mut lost: Vec<String> = ended.take(LOST_MAX).map(describe).collect();
         let mut order = self.of(&[Kind::Connected, Kind::Subscribed]);
-        let is_new = |event: &ClientEvent| {
-            let detail = event.detail.as_deref();
-            is(event, Kind::Connected) && detail.is_some_and(|text| text.ends_with("new session"))
-        };
+        let is_new = |event: &ClientEvent| event.session_present == Some(false);
         if order.next().is_some_and(is_new) && order.any(|event| is(event, Kind::Subscribed)) {
             lost.push("it had subscriptions in an earlier session, but this session is new, so it must subscribe again".into());
         }

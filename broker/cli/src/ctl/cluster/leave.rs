@@ -6,6 +6,7 @@ use flotte_api::Exit;
 use flotte_api::operations::Leave;
 use flotte_api::output::note;
 use flotte_api::status::{Node, Status};
+use flotte_cluster_base::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::ctl::costs::{self, Consent};
@@ -110,10 +111,13 @@ fn leave_state(status: &Status, name: &str) -> Seen {
     if state == "down" {
         return Seen::Down;
     }
-    let about = format!("node {name} is leaving the cluster");
-    let mut problems = status.problems.iter();
-    let reported = problems.find(|problem| problem.starts_with(&about));
-    Seen::Leaves(reported.cloned().unwrap_or(about))
+    let mut problems = status.all_problems().into_iter();
+    let reported =
+        problems.find(|one| one.is(Kind::NodeLeaving) && one.about.as_deref() == Some(name));
+    Seen::Leaves(reported.map_or_else(
+        || format!("node {name} is leaving the cluster"),
+        |one| one.text,
+    ))
 }
 
 /// Returns when the member has left.

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use clap::Subcommand;
 use flotte_api::Exit;
-use flotte_api::nodes::{Certificate, Listener, Member, Overview, Sample};
+use flotte_api::nodes::{Certificate, Listener, Member, Overview, Sample, Trouble};
 use flotte_api::operations::{Drain, LogLevel};
 use flotte_api::output::note;
 use flotte_api::page::Page;
@@ -135,9 +135,12 @@ fn members(page: &Page<Member>) -> String {
 }
 
 fn overview(overview: &Overview) -> String {
-    let problems = overview.problems.iter();
-    let problems =
-        problems.map(|problem| format!("at {}: {}", problem.nodes.join(", "), problem.text));
+    let lines = |all: &[Trouble]| {
+        Vec::from_iter(
+            all.iter()
+                .map(|one| format!("at {}: {}", one.nodes.join(", "), one.problem.text)),
+        )
+    };
     let mut table = Table::new(&[
         "NODE",
         "CLIENTS",
@@ -157,7 +160,10 @@ fn overview(overview: &Overview) -> String {
         table.push(cells);
     }
     note_missing(&overview.missing);
-    status::problems(&problems.collect::<Vec<_>>()) + &table.text()
+    status::problems(
+        &lines(&overview.problems),
+        &lines(&overview.recent_problems),
+    ) + &table.text()
 }
 
 fn sample_cells(sample: &Sample) -> [String; 10] {

@@ -8,7 +8,7 @@ use flotte_api::Exit;
 use flotte_api::output::note;
 use flotte_api::recovery::{Group, Plan, Recover};
 use flotte_api::status::Status;
-use flotte_cluster_base::fatal::RECOVERY_FAILED;
+use flotte_cluster_base::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::ctl::http::{Api, CtlError};
@@ -101,11 +101,11 @@ fn wait(api: &Api, plan: &Plan) -> Result<String, CtlError> {
             if status.cluster_id != plan.cluster_id && api.ready().is_ok_and(|node| node.ready) {
                 return Ok(status.cluster_id);
             }
-            let mut problems = status.problems.iter();
-            let failure = problems.find(|problem| problem.starts_with(RECOVERY_FAILED));
+            let mut problems = status.all_problems().into_iter();
+            let failure = problems.find(|problem| problem.is(Kind::RecoveryFailed));
             // The process that took the order may still report an earlier failure.
             if let Some(why) = failure.filter(|_| status.node.incarnation > plan.incarnation) {
-                return Err(CtlError::Refused(why.clone()));
+                return Err(CtlError::Refused(why.text));
             }
             last = status.problems.join("; ");
         }

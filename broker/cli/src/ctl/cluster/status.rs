@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use flotte_api::status::{Group, Node, Status, Zone};
+use flotte_api::troubles::sentences;
 use serde_json::Value;
 
 use super::reshape;
@@ -70,7 +71,7 @@ pub(crate) fn text(status: &Status) -> String {
     for one in &status.unspread {
         fact("not spread", format!("{}. Run: {}", one.what, one.command));
     }
-    let mut text = problems(&status.problems);
+    let mut text = problems(&status.problems, &sentences(&status.recent_problems));
     text.push_str(&facts.text());
     if status.may_be_old {
         text.push_str("\nlast known state; the cluster may have continued without this node:");
@@ -149,11 +150,14 @@ fn voters(group: &Group) -> String {
 }
 
 /// The problem lines. They are printed first, so an operator does not miss them.
-pub(super) fn problems(problems: &[String]) -> String {
+pub(super) fn problems(problems: &[String], recent: &[String]) -> String {
     let lines = problems
         .iter()
         .map(|problem| format!("problem: {problem}\n"));
-    let mut text: String = lines.collect();
+    let recent = recent
+        .iter()
+        .map(|problem| format!("recent problem: {problem}\n"));
+    let mut text: String = lines.chain(recent).collect();
     if !text.is_empty() {
         text.push('\n');
     }

@@ -2,6 +2,7 @@
 
 use flotte_api::operations::{Drain, Reshape, Shape};
 use flotte_api::status::{Node, Status};
+use flotte_cluster_base::problem::Kind;
 
 use super::{Costs, counted, data, unknown};
 use crate::ctl::http::Api;
@@ -42,11 +43,9 @@ pub fn of_drain(api: &Api, drain: &Drain) -> Costs {
         ));
     }
     if drain.stop {
-        let warnings = status
-            .problems
-            .iter()
-            .filter(|problem| problem.contains("do not stop"));
-        costs.extend(warnings.cloned());
+        let problems = status.all_problems().into_iter();
+        let warnings = problems.filter(|one| Kind::FORBID_STOPS.iter().any(|kind| one.is(*kind)));
+        costs.extend(warnings.map(|one| one.text));
     }
     costs.extend(data::of_disconnecting(api, ("node", name), |_| true).unwrap_or_else(unknown));
     Ok(costs)
