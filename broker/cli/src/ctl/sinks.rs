@@ -11,6 +11,7 @@ use flotte_text::text_file;
 use flotte_text::visible::{Visible, cut};
 use serde_json::{Map, Value, json};
 
+use super::costs::{self, Consent};
 use super::http::{Api, CtlError, path_segment};
 use super::objects::{CHANGE_MAX, Named, bad_file, remove};
 use super::show::duration;
@@ -55,11 +56,18 @@ pub(super) enum SinksCommand {
         /// Delete them instead.
         #[arg(long)]
         drop: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Send the dead letters again.
     Resend(Named),
     /// Remove a sink, with its queue and its dead letters.
-    Remove(Named),
+    Remove {
+        /// The name of the sink.
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Result<Exit, CtlError> {
@@ -125,10 +133,13 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 .map(|id| format!("{} becomes a dead letter\n", Visible(id)));
             (json!(skipping), lines.collect())
         }
-        SinksCommand::Dead { name, drop: false } => {
+        SinksCommand::Dead {
+            name, drop: false, ..
+        } => {
             return list(api, json, &path(&name, "/dead"), None, dead_table);
         }
-        SinksCommand::Dead { name, drop: true } => {
+        SinksCommand::Dead { name, consent, .. } => {
+            consent.check(costs::data::of_dropping_dead(api, &name))?;
             api.delete_within(&path(&name, "/dead"), CHANGE_MAX)?;
             (
                 json!({ "name": name, "dropped": true }),
@@ -146,7 +157,10 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 "the dead letters will be sent again\n".into(),
             )
         }
-        SinksCommand::Remove(Named { name }) => return remove(api, json, "sink", &name),
+        SinksCommand::Remove { name, consent } => {
+            consent.check(costs::data::of_removing_sink(api, &name))?;
+            return remove(api, json, "sink", &name);
+        }
     };
     write(&if json { pretty(&answer) } else { text })?;
     Ok(Exit::Done)

@@ -8,9 +8,11 @@ use flotte_api::clients::Client;
 use flotte_api::page::Page;
 use flotte_api::retained::{DeviceTopic, Retained};
 use flotte_api::sessions::Session;
+use flotte_api::sinks::Sink;
 use flotte_api::status::Status;
 use flotte_api::subscriptions::{Share, Subscription};
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics};
+use flotte_text::visible::Visible;
 use serde::de::DeserializeOwned;
 
 use super::{Costs, counted};
@@ -167,6 +169,39 @@ pub fn of_deleting_retained(api: &Api, topic: &str) -> Costs {
     Ok(found.map(cost).collect())
 }
 
+pub fn of_removing_sink(api: &Api, name: &str) -> Costs {
+    let Some(sink) = named::<Sink>(api, "sinks", name)? else {
+        return Ok(Vec::new());
+    };
+    let mut costs = Vec::from_iter(dead_letters(&sink));
+    if sink.queue.messages > 0 {
+        let (messages, bytes) = (
+            counted(sink.queue.messages, "message"),
+            size(sink.queue.bytes),
+        );
+        costs.push(format!(
+            "this deletes {messages} ({bytes}) that the sink {name} has not delivered"
+        ));
+    } else if let Some(why) = sink.error {
+        // A lane that does not answer counts as empty.
+        costs.push(format!(
+            "the sink {name} is down, so it may hold messages: {}",
+            Visible(why)
+        ));
+    }
+    Ok(costs)
+}
+
+pub fn of_dropping_dead(api: &Api, name: &str) -> Costs {
+    let sink = named::<Sink>(api, "sinks", name)?;
+    Ok(Vec::from_iter(sink.as_ref().and_then(dead_letters)))
+}
+
+fn dead_letters(sink: &Sink) -> Option<String> {
+    let (letters, name) = (counted(sink.dead, "dead letter"), &sink.settings.name);
+    (sink.dead > 0).then(|| format!("this deletes {letters} of the sink {name}"))
+}
+
 /// The length of a list that earlier versions do not have.
 fn count_if_known(api: &Api, path: &str) -> Result<u64, CtlError> {
     match all::<serde::de::IgnoredAny>(api, path, &[]) {
@@ -275,7 +310,12 @@ pub fn of_pattern(api: &Api, text: &str) -> Costs {
 }
 
 fn session(api: &Api, id: &str) -> Result<Option<Session>, CtlError> {
-    match api.get(&format!("/sessions/{}", path_segment(id)), &[]) {
+    named(api, "sessions", id)
+}
+
+/// The command itself reports an unknown name.
+fn named<T: DeserializeOwned>(api: &Api, list: &str, name: &str) -> Result<Option<T>, CtlError> {
+    match api.get(&format!("/{list}/{}", path_segment(name)), &[]) {
         Err(CtlError::Unknown(_)) => Ok(None),
         found => found.map(Some),
     }
