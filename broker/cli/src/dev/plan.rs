@@ -9,6 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use flotte_api::output::shell_word;
+use flotte_config::load::Variable;
 
 use super::{Arguments, DevError};
 use crate::dev_certs;
@@ -200,16 +201,31 @@ impl Plan {
         arguments
     }
 
-    /// The command that starts `node`, quoted for a shell.
+    /// The command that starts `node`, quoted for a shell. It has the configuration from the environment, which another shell lacks.
     pub fn command_line(&self, node: &NodePlan) -> String {
         let words = self.arguments_of(node);
         let quoted = words.iter().map(|word| shell_word(&word.to_string_lossy()));
-        [program()]
+        let lossy = |text: OsString| text.to_string_lossy().into_owned();
+        settings(std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))))
             .into_iter()
+            .chain([program()])
             .chain(quoted)
             .collect::<Vec<_>>()
             .join(" ")
     }
+}
+
+/// The words of an `env` command that sets those `variables` which are configuration keys. Empty if there is none.
+fn settings(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
+    let keys =
+        variables.filter(|(name, value)| matches!(Variable::new(name, value), Variable::Of(_)));
+    let mut words =
+        Vec::from_iter(keys.map(|(name, value)| format!("{name}={}", shell_word(&value))));
+    words.sort_unstable();
+    if !words.is_empty() {
+        words.insert(0, "env".into());
+    }
+    words
 }
 
 /// Checks that the ports of `count` nodes exist, and that no two are the same.
@@ -501,5 +517,28 @@ mod tests {
         );
         drop(plan);
         assert!(given.is_dir());
+    }
+
+    #[test]
+    fn a_node_starts_again_with_the_keys_from_the_environment_and_without_credentials() {
+        let all = [
+            ("HOME", "/"),
+            ("FLOTTE_PASSWORD", "secret"),
+            ("FLOTTE_SYS__PRESENCE", "true"),
+            ("FLOTTE_AUTH__CLUSTER", "{}"),
+        ];
+        let words = |count| {
+            settings(
+                all.into_iter()
+                    .take(count)
+                    .map(|(name, value)| (name.into(), value.into())),
+            )
+            .join(" ")
+        };
+        assert_eq!(words(2), "");
+        assert_eq!(
+            words(4),
+            "env FLOTTE_AUTH__CLUSTER='{}' FLOTTE_SYS__PRESENCE=true"
+        );
     }
 }
