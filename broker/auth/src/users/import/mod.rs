@@ -23,6 +23,8 @@ pub struct Row {
     pub hash: Option<String>,
     pub disabled: Option<bool>,
     pub roles: Option<Vec<String>>,
+    /// `is_superuser` is false.
+    pub is_no_superuser: bool,
 }
 
 /// What a file does not say about itself.

@@ -218,7 +218,8 @@ impl Head {
                     .map(str::to_owned),
             )
         });
-        if flag(cell(Column::Superuser), "is_superuser")? == Some(true) {
+        let is_superuser = flag(cell(Column::Superuser), "is_superuser")?;
+        if is_superuser == Some(true) {
             let role = options.superuser_role.clone();
             roles
                 .get_or_insert_default()
@@ -231,6 +232,7 @@ impl Head {
             hash,
             disabled: flag(cell(Column::Disabled), "disabled")?,
             roles,
+            is_no_superuser: is_superuser == Some(false),
         })
     }
 }

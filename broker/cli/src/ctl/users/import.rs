@@ -37,7 +37,7 @@ pub(in crate::ctl) struct ImportArguments {
     /// For SHA-256 and SHA-512 hashes from EMQX: its setting `salt_position`.
     #[arg(long, value_name = "WHERE")]
     salt_position: Option<Salt>,
-    /// The role for the rows of EMQX that have `is_superuser`.
+    /// The role for the rows of EMQX that have `is_superuser`. A user whose row says false loses it.
     #[arg(long, value_name = "ROLE")]
     superuser_role: Option<String>,
 }
@@ -73,7 +73,8 @@ impl ImportArguments {
             allows_list: false,
             superuser_role: self.superuser_role,
         };
-        let rows = read(api, &self.file, &options, &self.role)?;
+        let mut rows = read(api, &self.file, &options, &self.role)?;
+        demote(api, &mut rows, options.superuser_role.as_deref())?;
         send(api, json, rows, "run the command again")
     }
 }
@@ -163,6 +164,41 @@ fn read(
     Ok(import.rows)
 }
 
+/// Takes the role of superusers from the users whose rows say that they are none. Their other roles stay.
+fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(), CtlError> {
+    // A row with roles replaces them anyway.
+    let is_meant = |row: &Row| row.is_no_superuser && row.roles.is_none();
+    let names = rows
+        .iter()
+        .filter(|row| is_meant(row))
+        .map(|row| row.name.as_str());
+    let mut holders = stored(api, names.collect(), |user| !user.roles.is_empty())?;
+    let Some(role) = superuser_role else {
+        if let Some((name, roles)) = holders.first_key_value() {
+            note(format_args!(
+                "warning: users with `is_superuser` false keep their roles ({} of them; {name:?} has {}): to take one away, name it with --superuser-role",
+                holders.len(),
+                roles.join(", ")
+            ));
+        }
+        return Ok(());
+    };
+    for row in rows {
+        if let Some(mut roles) = holders
+            .remove(&row.name)
+            .filter(|roles| roles.iter().any(|held| held == role))
+        {
+            note(format_args!(
+                "{:?} is no superuser, and loses the role {role}",
+                row.name
+            ));
+            roles.retain(|held| held != role);
+            row.roles = Some(roles);
+        }
+    }
+    Ok(())
+}
+
 fn bad_row(path: &Path, row: &Row, why: &str) -> CtlError {
     bad_file(
         path,
@@ -170,11 +206,23 @@ fn bad_row(path: &Path, row: &Row, why: &str) -> CtlError {
     )
 }
 
-/// Finds a row whose user has a password or secret in the cluster. It reads only the pages that may hold one of the names.
+/// Finds a row whose user has a password or secret in the cluster.
 fn first_with_credential<'a>(api: &Api, rows: &'a [Row]) -> Result<Option<&'a Row>, CtlError> {
-    let by_name = BTreeMap::from_iter(rows.iter().map(|row| (row.name.as_str(), row)));
-    let mut cursor = String::new();
-    for name in by_name.keys() {
+    let names = rows.iter().map(|row| row.name.as_str());
+    let taken = stored(api, names.collect(), |user| {
+        user.credential != Credential::None
+    })?;
+    Ok(rows.iter().find(|row| taken.contains_key(&row.name)))
+}
+
+/// The roles of each user that has one of the names, and `is_meant`. It reads only the pages that may hold such a name.
+fn stored(
+    api: &Api,
+    names: BTreeSet<&str>,
+    is_meant: fn(&User) -> bool,
+) -> Result<BTreeMap<String, Vec<String>>, CtlError> {
+    let (mut found, mut cursor) = (BTreeMap::new(), String::new());
+    for name in &names {
         while cursor.as_str() < *name {
             // A name without its last character comes before that name.
             let before = name.strip_suffix(|_| true).unwrap_or_default();
@@ -182,18 +230,18 @@ fn first_with_credential<'a>(api: &Api, rows: &'a [Row]) -> Result<Option<&'a Ro
                 "/users",
                 &[("limit", PAGE), ("cursor", before.max(&cursor))],
             )?;
-            let mut taken = page
+            let meant = page
                 .items
-                .iter()
-                .filter(|user| user.credential != Credential::None);
-            let found = taken.find_map(|user| by_name.get(user.name.as_str()).copied());
+                .into_iter()
+                .filter(|user| names.contains(user.name.as_str()) && is_meant(user));
+            found.extend(meant.map(|user| (user.name, user.roles)));
             match page.next {
-                Some(next) if found.is_none() => cursor = next,
-                _ => return Ok(found),
+                Some(next) => cursor = next,
+                None => return Ok(found),
             }
         }
     }
-    Ok(None)
+    Ok(found)
 }
 
 fn save_secrets(path: &Path, rows: &mut [Row]) -> io::Result<()> {
