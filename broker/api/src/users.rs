@@ -15,7 +15,7 @@ pub struct User {
     pub disabled: bool,
     /// Their rules apply in this order, after those of the user.
     pub roles: Vec<String>,
-    /// Objects with the keys `effect`, `action`, `topics`, `qos` and `retain`. The first that matches decides.
+    /// Objects with the keys `effect`, `action`, `topics`, `qos`, `retain` and `clients`. The first that matches decides.
     pub rules: Vec<Value>,
     /// In RFC 3339.
     pub created_at: String,
@@ -57,7 +57,7 @@ pub struct SetUser {
     /// At most 32 roles that exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub roles: Option<Vec<String>>,
-    /// Objects with the keys `effect`, `action`, `topics`, `qos` and `retain`.
+    /// Objects with the keys `effect`, `action`, `topics`, `qos`, `retain` and `clients`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rules: Option<Vec<Value>>,
 }
@@ -100,7 +100,7 @@ pub struct UsersQuery {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct UserRole {
     pub name: String,
-    /// Objects with the keys `effect`, `action`, `topics`, `qos` and `retain`. The first that matches decides.
+    /// Objects with the keys `effect`, `action`, `topics`, `qos`, `retain` and `clients`. The first that matches decides.
     pub rules: Vec<Value>,
 }
 

@@ -136,6 +136,9 @@ impl FeatureLevel {
     /// An existing shared queue can get lanes.
     pub const ADDED_LANES: FeatureLevel = FeatureLevel(11);
 
+    /// Users and roles may have rules for client ids. An older node would deny their clients everything.
+    pub const CONNECT_RULES: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

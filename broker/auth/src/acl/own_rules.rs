@@ -7,13 +7,14 @@ use flotte_mqtt::topic::TopicName;
 use flotte_text::visible::cut;
 use serde_json::Value;
 
+use super::identifiers::Identifier;
 use super::pattern::Pattern;
 use super::rule::{Action, QosSet, Refusal, Rule};
 use super::who::{Names, Who};
 
 /// The maximum number of rules, and of filters in all of them. A check may search them all.
 pub(super) const ITEMS_MAX: usize = 1_000;
-const KEYS: [&str; 5] = ["effect", "action", "topics", "qos", "retain"];
+const KEYS: [&str; 6] = ["effect", "action", "topics", "qos", "retain", "clients"];
 
 /// The rules of one client, in their order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,7 +28,9 @@ impl OwnRules {
     /// Reads a list of rules. `place` names the rule at a position, such as [`Refusal::Token`]. The error is for the log.
     pub fn parse(list: &Value, place: impl Fn(usize) -> Refusal) -> Result<Self, String> {
         let items = list.as_array().ok_or("the rules must be a list")?;
-        let filters = items.iter().filter_map(|item| item["topics"].as_array());
+        let filters = items
+            .iter()
+            .filter_map(|item| item["topics"].as_array().or(item["clients"].as_array()));
         if items.len().max(filters.map(Vec::len).sum()) > ITEMS_MAX {
             return Err(format!("more than {ITEMS_MAX} rules or topic filters"));
         }
@@ -47,7 +50,7 @@ impl OwnRules {
     }
 
     /// Reads the rules that the cluster stores. If this version cannot read them, they deny everything.
-    pub(crate) fn stored(text: &str, place: impl Fn(usize) -> Refusal) -> Self {
+    pub fn stored(text: &str, place: impl Fn(usize) -> Refusal) -> Self {
         if text.is_empty() {
             return Self::default();
         }
@@ -64,6 +67,10 @@ impl OwnRules {
         decides.is_some_and(|rule| rule.effect == Effect::Allow)
     }
 
+    pub fn has_connect_rule(&self) -> bool {
+        self.rules.iter().any(|rule| rule.action == Action::Connect)
+    }
+
     pub(super) fn as_slice(&self) -> &[Rule] {
         &self.rules
     }
@@ -78,14 +85,31 @@ fn rule(item: &Value, refusal: Refusal) -> Result<Rule, String> {
     let effect = match item["effect"].as_str() {
         Some("allow") => Effect::Allow,
         Some("deny") => Effect::Deny,
+        // A list of client ids can only narrow what the client may do.
+        None if fields.contains_key("clients") && !fields.contains_key("effect") => Effect::Allow,
         _ => return Err("`effect` must be \"allow\" or \"deny\"".into()),
     };
     let action = match fields.get("action").map(Value::as_str) {
         None | Some(Some("all")) => Action::All,
         Some(Some("publish")) => Action::Publish,
         Some(Some("subscribe")) => Action::Subscribe,
-        _ => return Err("`action` must be \"publish\", \"subscribe\" or \"all\"".into()),
+        Some(Some("connect")) => Action::Connect,
+        _ => {
+            return Err(
+                "`action` must be \"publish\", \"subscribe\", \"all\" or \"connect\"".into(),
+            );
+        }
     };
+    let (foreign, why): (&[&str], _) = match action {
+        Action::Connect => (
+            &["topics", "qos", "retain"],
+            "applies only to messages, but this is a `connect` rule",
+        ),
+        _ => (&["clients"], "needs the action \"connect\""),
+    };
+    if let Some(key) = foreign.iter().find(|key| fields.contains_key(**key)) {
+        return Err(format!("`{key}` {why}"));
+    }
     let retain = match fields.get("retain") {
         None => None,
         Some(Value::Bool(retain)) if action != Action::Subscribe => Some(*retain),
@@ -96,11 +120,20 @@ fn rule(item: &Value, refusal: Refusal) -> Result<Rule, String> {
         effect,
         who: Who::default(),
         action,
-        clients: None,
+        clients: fields.get("clients").map(clients).transpose()?,
         topics: fields.get("topics").map(topics).transpose()?,
         qos: fields.get("qos").map_or(Ok(QosSet::ALL), qos)?,
         retain,
     })
+}
+
+fn clients(value: &Value) -> Result<Box<[Identifier]>, &'static str> {
+    let all = items(value).and_then(|items| {
+        items
+            .map(|item| item.as_str().map(Identifier::new))
+            .collect()
+    });
+    all.ok_or("`clients` must be a list of client ids, at least one")
 }
 
 fn topics(value: &Value) -> Result<Box<[Pattern]>, String> {
@@ -160,7 +193,17 @@ mod tests {
             (second("topics", json!(["a/#/b"])), "rule 2: a filter"),
             (second("topics", json!(["$share/g/a"])), "rule 2: a filter"),
             (second("topics", json!(vec!["a"; 1_001])), "more than 1000"),
-            (second("action", json!("connect")), "rule 2: `action`"),
+            (second("action", json!("login")), "rule 2: `action`"),
+            (second("clients", json!(["%u"])), "rule 2: `clients` needs"),
+            (
+                json!([{"action": "connect", "clients": []}]),
+                "rule 1: `clients` must",
+            ),
+            (json!([{"action": "connect"}]), "rule 1: `effect`"),
+            (
+                json!([{"effect": "deny", "action": "connect", "qos": [0]}]),
+                "rule 1: `qos` applies",
+            ),
             (second("action", json!(null)), "rule 2: `action`"),
             (second("qos", json!([3])), "rule 2: `qos`"),
             (second("retain", json!("no")), "rule 2: `retain`"),
@@ -168,6 +211,31 @@ mod tests {
             let error = OwnRules::parse(&list, Refusal::Token).unwrap_err();
             assert!(error.contains(expected), "{list}: {error}");
         }
+    }
+
+    #[test]
+    fn own_rules_bind_client_ids_and_never_lift_a_limit_of_the_file() {
+        let file = "[[rule]]\neffect = 'deny'\naction = 'connect'\nclients = ['ann-x']\n";
+        let rules = Rules::new(flotte::parse(file).unwrap(), Effect::Allow, Wide::Refused);
+        let allowed = |list: Value| {
+            ["ann", "ann-1", "ann-x", "bob"].map(|id| {
+                let mut who = Subject::new(Some("ann".into()), id.try_into().unwrap(), None);
+                who.own_rules = Some(OwnRules::parse(&list, Refusal::Token).unwrap());
+                rules.may_connect(&who)
+            })
+        };
+        assert_eq!(
+            allowed(json!([{"effect": "deny"}])),
+            [true, true, false, true]
+        );
+        assert_eq!(
+            allowed(json!([{"action": "connect", "clients": ["%u", "%u-*"]}])),
+            [true, true, false, false]
+        );
+        assert_eq!(
+            allowed(json!([{"effect": "deny", "action": "connect", "clients": ["%u"]}])),
+            [false, true, false, true]
+        );
     }
 
     #[test]

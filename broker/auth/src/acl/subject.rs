@@ -9,6 +9,7 @@ use flotte_mqtt::ClientId;
 
 use super::account::Account;
 use super::own_rules::OwnRules;
+use super::rule::Rule;
 use super::who::Names;
 
 /// A client, as rules see it. Its rights never change: a new subject replaces it.
@@ -46,6 +47,13 @@ impl Subject {
             account,
             ..Self::new(self.username.clone(), self.client.clone(), self.ip)
         }
+    }
+
+    /// The rules from the login, and then those of the user and its roles.
+    pub(super) fn rules(&self) -> impl Iterator<Item = &Rule> {
+        let own = self.own_rules.as_ref().map_or(&[][..], OwnRules::as_slice);
+        own.iter()
+            .chain(self.account.iter().flat_map(|account| account.rules()))
     }
 
     /// Whether the client's own rules keep `acl.default` from allowing anything.

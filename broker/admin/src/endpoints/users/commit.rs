@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use flotte_auth::acl::{OwnRules, Refusal};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::users::{Change, Outcome, UsersReply, check};
 use flotte_core::state::Shared;
@@ -37,6 +38,15 @@ impl Query for EnforceUsers {
 pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply, Response> {
     check::command(&change).map_err(|why| invalid(&why))?;
     if let Some(obstacle) = obstacle(shared, "users and roles", FeatureLevel::USERS) {
+        return Err(obstacle);
+    }
+    if has_connect_rule(&change)
+        && let Some(obstacle) = obstacle(
+            shared,
+            "`connect` rules of users and roles",
+            FeatureLevel::CONNECT_RULES,
+        )
+    {
         return Err(obstacle);
     }
     let (object, name) = match &change {
@@ -79,6 +89,19 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
             )
         }
     })
+}
+
+fn has_connect_rule(change: &Change) -> bool {
+    let has = |rules: &Option<String>| {
+        rules
+            .as_ref()
+            .is_some_and(|text| OwnRules::stored(text, Refusal::User).has_connect_rule())
+    };
+    match change {
+        Change::SetUsers(changes) => changes.users.iter().any(|user| has(&user.rules)),
+        Change::SetRole(role) => has(&role.rules),
+        Change::RemoveUser(_) | Change::RemoveRole(_) => false,
+    }
 }
 
 /// A node that stays silent is declared down. Its lease has ended by then, so it serves nobody.

@@ -140,10 +140,9 @@ impl Rules {
         self.rules.is_empty()
     }
 
-    /// Whether a client may use its identifier. True if no connect rule matches, regardless of the default.
+    /// Whether a client may use its identifier. The default does not count.
     pub fn may_connect(&self, who: &Subject) -> bool {
-        self.of_connects(who)
-            .is_none_or(|rule| rule.effect == Effect::Allow)
+        self.against_connect(who).is_none()
     }
 
     /// Whether a client may publish this message. Also used for wills.
@@ -203,14 +202,26 @@ impl Rules {
         }
     }
 
-    /// The rule that decides about a CONNECT.
-    fn of_connects<'a>(&'a self, who: &'a Subject) -> Option<&'a Rule> {
+    /// The rule that refuses a CONNECT. The client's own rules and the file must both agree. In each, the first match decides.
+    /// Own rules list what a client may do, so one that allows some ids refuses all others.
+    fn against_connect<'a>(&'a self, who: &'a Subject) -> Option<&'a Rule> {
+        let is_connect = |rule: &&Rule| rule.action == Action::Connect;
         let applies = |rule: &&Rule| {
             let clients = rule.clients.as_ref();
             clients.is_none_or(|clients| clients.iter().any(|client| client.matches(who)))
         };
-        let mut rules = self.of(who).filter(|rule| rule.action == Action::Connect);
-        rules.find(applies)
+        let denies = |rule: &&Rule| rule.effect == Effect::Deny;
+        let own = || who.rules().filter(is_connect);
+        let of_own = match own().find(applies) {
+            Some(rule) => Some(rule).filter(denies),
+            None => own().find(|rule| !denies(rule)),
+        };
+        of_own.or_else(|| {
+            self.of_file_for(who)
+                .filter(is_connect)
+                .find(applies)
+                .filter(denies)
+        })
     }
 
     /// The rule that decides about a publish.
@@ -236,13 +247,14 @@ impl Rules {
 
     /// The rules for a client, in their order.
     fn of<'a>(&'a self, who: &'a Subject) -> impl Iterator<Item = &'a Rule> {
+        who.rules().chain(self.of_file_for(who))
+    }
+
+    fn of_file_for<'a>(&'a self, who: &'a Subject) -> impl Iterator<Item = &'a Rule> {
         let places = who.cached_rules(self.generation, || self.places_of(who));
-        let of_file = places
+        places
             .into_iter()
-            .filter_map(|at| self.rules.get(at as usize));
-        let own = who.own_rules.as_ref().map_or(&[][..], |own| own.as_slice());
-        let of_account = who.account.iter().flat_map(|account| account.rules());
-        own.iter().chain(of_account).chain(of_file)
+            .filter_map(|at| self.rules.get(at as usize))
     }
 
     fn places_of(&self, who: &Subject) -> SmallVec<[u32; 16]> {

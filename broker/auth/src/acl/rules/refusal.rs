@@ -8,7 +8,7 @@ use super::{Effect, Refusal, Relation, Rules, Subject};
 impl Rules {
     /// Why a CONNECT was denied.
     pub fn refusal_to_connect(&self, who: &Subject) -> Refusal {
-        let decides = self.of_connects(who);
+        let decides = self.against_connect(who);
         decides.map_or(Refusal::Default, |rule| rule.refusal.clone())
     }
 
