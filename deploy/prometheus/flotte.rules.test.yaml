@@ -355,6 +355,23 @@ tests:
               runbook_url: deploy/docs/monitoring.md#flottebacklogexpired
       - {eval_time: 10m, alertname: FlotteBacklogExpired, exp_alerts: []}
 
+  - name: a queue that another user has deleted is named for five minutes
+    interval: 1m
+    input_series:
+      - series: flotte_backlog_taken_total{job="flotte", instance="a"}
+        values: 0 0 0 7x9
+    alert_rule_test:
+      - {eval_time: 2m, alertname: FlotteSessionTaken, exp_alerts: []}
+      - eval_time: 3m
+        alertname: FlotteSessionTaken
+        exp_alerts:
+          - exp_labels: {severity: warning, job: flotte}
+            exp_annotations:
+              summary: "Users of the Flotte cluster flotte have taken the client ids of others"
+              description: "The queued messages of those clients are lost. The log names the clients and the users."
+              runbook_url: deploy/docs/monitoring.md#flottesessiontaken
+      - {eval_time: 10m, alertname: FlotteSessionTaken, exp_alerts: []}
+
   - name: a disk is named while it fills up, and once it is full
     interval: 10s
     input_series:

@@ -80,6 +80,7 @@ kinds! {
     BacklogFillsUp = "backlog_fills_up",
     BacklogExpires = "backlog_expires",
     BacklogExpired = "backlog_expired",
+    SessionTaken = "session_taken",
     Certificate = "certificate",
     ReloadFailed = "reload_failed",
     LoginServiceDown = "login_service_down",

@@ -47,8 +47,9 @@ pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::client_topics::{summary_contains, topic_hash};
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
-    Backlog, Counts, EndedBacklog, Expiry, Growing, LaneView, NEVER_S, OrderedTopics, OutboxEntry,
-    QueueOwner, QueueWatcher, QueuedCopy, ShareQueue, Stored, WIDE_WINDOW_MIN, slot_of_publisher,
+    Backlog, Counts, EndCause, EndedBacklog, Expiry, Growing, LaneView, NEVER_S, OrderedTopics,
+    OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue, Stored, WIDE_WINDOW_MIN,
+    slot_of_publisher,
 };
 use flotte_cluster_state::meta::{Branch, Destinations, Retained, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;

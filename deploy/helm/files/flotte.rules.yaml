@@ -294,6 +294,15 @@ groups:
           description: "The messages are lost. The log names the clients."
           runbook_url: deploy/docs/monitoring.md#flottebacklogexpired
 
+      - alert: FlotteSessionTaken
+        expr: sum by (namespace, job) (increase(flotte_backlog_taken_total[5m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Users of the Flotte cluster {{ $labels.job }} have taken the client ids of others"
+          description: "The queued messages of those clients are lost. The log names the clients and the users."
+          runbook_url: deploy/docs/monitoring.md#flottesessiontaken
+
       # These messages never reach a session, so FlotteCopiesDropped does not count them.
       - alert: FlotteLinkDrops
         expr: rate(flotte_link_dropped_total[5m]) > 0

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use flotte_api::backlogs::{BacklogLimit, FirstLimit};
 use flotte_api::troubles::{ProblemDetail, sentences};
-use flotte_cluster::handle::{BacklogBudget, Cluster, GroupCopies};
+use flotte_cluster::handle::{BacklogBudget, Cluster, EndCause, GroupCopies};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::problem::{Kind, Problem};
 use flotte_core::metrics::Count;
@@ -322,8 +322,15 @@ impl Watcher {
     fn note_ends(&mut self, cluster: &Cluster, copies: GroupCopies) {
         let ended = cluster.take_ended_backlogs(copies.group);
         for one in ended.into_iter().filter(|_| copies.is_led) {
-            counter!("flotte_backlog_expired_total")
-                .increment(one.messages * u64::from(one.has_expired));
+            match one.cause {
+                EndCause::Expired => {
+                    counter!("flotte_backlog_expired_total").increment(one.messages)
+                }
+                EndCause::TakenBy(_) => {
+                    counter!("flotte_backlog_taken_total").increment(one.messages)
+                }
+                EndCause::LastMemberLeft => {}
+            }
             let sentence = || words::has_ended(&one);
             if !self.ends.add(one.name.clone(), sentence, one.messages) {
                 self.other_drops

@@ -1,7 +1,7 @@
 //! The sentences about queues that fill up or overflow. The log and the list of problems use the same ones.
 
 use flotte_api::backlogs::BacklogLimit;
-use flotte_cluster::handle::EndedBacklog;
+use flotte_cluster::handle::{EndCause, EndedBacklog};
 use flotte_cluster::sinks::LaneId;
 use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_text::visible::cut;
@@ -107,17 +107,28 @@ pub(super) fn share_expires(name: &str) -> String {
 
 pub(super) fn has_ended(one: &EndedBacklog) -> String {
     let owner = owner(&one.name, one.is_shared);
-    match one.is_shared {
-        true if !one.has_expired => {
+    match &one.cause {
+        EndCause::LastMemberLeft => {
             format!("the last member has left the {owner}, and its queued messages are deleted")
         }
-        true => format!(
+        EndCause::Expired if one.is_shared => format!(
             "the {owner} has ended with the session of its last member, and its queued messages are lost"
         ),
-        false => format!(
+        EndCause::Expired => format!(
             "the session of {owner} has expired, and its queued messages are lost: see the client's Session Expiry Interval, or \
              `mqtt.session_expiry_3x_s`"
         ),
+        EndCause::TakenBy(user) => {
+            let who = user
+                .as_ref()
+                .map_or("a client without a user name".into(), |name| {
+                    format!("the user {:?}", cut(name, NAME_CHARS_MAX))
+                });
+            format!(
+                "{who} has connected with the id of {owner}, which belonged to another user. The old session is deleted, and its \
+                 queued messages are lost: bind client ids to users with a `connect` rule"
+            )
+        }
     }
 }
 

@@ -27,7 +27,7 @@ struct Rule {
     advice: &'static str,
 }
 
-static RULES: [Rule; 6] = [
+static RULES: [Rule; 7] = [
     Rule {
         kind: Kind::LeaseUnstable,
         counter: &TAPPED.leases_lost,
@@ -81,6 +81,15 @@ static RULES: [Rule; 6] = [
         present_s: 30,
         what: "this node has refused admin requests",
         advice: "a program has lost its access, or somebody is guessing; the audit log names the caller",
+    },
+    Rule {
+        kind: Kind::SessionTaken,
+        counter: &TAPPED.backlog_taken,
+        count_min: 1,
+        minutes: 5,
+        present_s: 30,
+        what: "queued messages are lost, because other users have connected with their client ids",
+        advice: "the log of this node names them; bind client ids to users with a `connect` rule",
     },
 ];
 

@@ -29,6 +29,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("flotte_bridge_messages_total", "Messages that have crossed a bridge at this node, by bridge and direction"),
     ("flotte_bridge_dropped_total", "Messages that a bridge did not pass on, by bridge, direction and reason"),
     ("flotte_backlog_expired_total", "Queued messages that were lost because their offline session expired"),
+    ("flotte_backlog_taken_total", "Queued messages that were lost because another user connected with their client id"),
     ("flotte_bridge_overflowed_total", "Messages that the full queue of a bridge has dropped; each replica counts them"),
     ("flotte_bridge_connects_total", "Connections of a bridge to its remote broker, by bridge and result"),
     ("flotte_otlp_spans_exported_total", "Spans that the collector has taken"),

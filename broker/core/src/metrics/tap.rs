@@ -29,6 +29,7 @@ pub static TAPPED: Tapped = Tapped {
     proxies_refused: AtomicU64::new(0),
     admin_requests_refused: AtomicU64::new(0),
     backlog_expired: AtomicU64::new(0),
+    backlog_taken: AtomicU64::new(0),
 };
 
 /// The copied metrics, summed over their labels.
@@ -52,6 +53,8 @@ pub struct Tapped {
     pub admin_requests_refused: AtomicU64,
     /// Messages that have expired with their session.
     pub backlog_expired: AtomicU64,
+    /// Messages that were lost because another user took their client id.
+    pub backlog_taken: AtomicU64,
 }
 
 /// The durations that were observed since they were last taken.
@@ -120,6 +123,7 @@ impl<R: Recorder> Recorder for Tap<R> {
             ("flotte_connects_total", Some("proxy")) => &TAPPED.proxies_refused,
             ("flotte_admin_requests_refused_total", _) => &TAPPED.admin_requests_refused,
             ("flotte_backlog_expired_total", _) => &TAPPED.backlog_expired,
+            ("flotte_backlog_taken_total", _) => &TAPPED.backlog_taken,
             _ => return counter,
         };
         Counter::from_arc(Arc::new(Tee(counter, copy)))

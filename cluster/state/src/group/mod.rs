@@ -35,8 +35,8 @@ pub use presence::PresenceEvents;
 pub use queue_rules::{QueueOwner, QueueRules};
 pub use queue_watchers::{QueueWatcher, QueueWatchers};
 pub use sessions::{
-    Absent, Backlog, BacklogSum, Broadcasts, Captured, ChunkSum, Counts, EndedBacklog, Expiry,
-    GOES_BACK, Growing, LaneSize, LaneView, Largest, Listing, MOVES, PageSize, PayloadDir,
+    Absent, Backlog, BacklogSum, Broadcasts, Captured, ChunkSum, Counts, EndCause, EndedBacklog,
+    Expiry, GOES_BACK, Growing, LaneSize, LaneView, Largest, Listing, MOVES, PageSize, PayloadDir,
     QueueSizes, QueuedCopy, Sessions, ShareQueue, Shares, Stored, Sums, Unwanted, WIDE_WINDOW_MIN,
     Watch, parse as parse_filter, records_of, slot_of_publisher,
 };

@@ -132,6 +132,7 @@ pub(crate) fn backlogs(context: &Context) {
     gauge!("flotte_backlog_expiry_seconds_left").set(expiry_ms as f64 / 1_000.0);
     // An alert on its increase needs the series before the first event.
     counter!("flotte_backlog_expired_total").increment(0);
+    counter!("flotte_backlog_taken_total").increment(0);
 }
 
 /// Measures the queues of shared subscriptions. Only the leader of a group reports that group's queues.

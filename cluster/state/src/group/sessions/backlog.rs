@@ -48,9 +48,17 @@ pub struct EndedBacklog {
     /// The client id, or `$share/NAME/FILTER`.
     pub name: String,
     pub is_shared: bool,
-    /// Nobody was connected to read it. Otherwise the last member has left.
-    pub has_expired: bool,
+    pub cause: EndCause,
     pub messages: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EndCause {
+    /// Nobody was connected to read the queue.
+    Expired,
+    LastMemberLeft,
+    /// Another user has connected with the client id. It is `None` if that client has no user name.
+    TakenBy(Option<String>),
 }
 
 impl<'a> Backlog<'a> {

@@ -32,7 +32,7 @@ mod watch;
 
 use std::sync::Arc;
 
-pub use backlog::{Backlog, EndedBacklog, Expiry};
+pub use backlog::{Backlog, EndCause, EndedBacklog, Expiry};
 pub use backlog_sum::BacklogSum;
 use bytes::Bytes;
 pub use capture::{Captured, FrozenSessions, records_of};

@@ -6,6 +6,7 @@ use flotte_proto::{Limits, Open, OpenReply, StorageLimit};
 
 use super::{Effects, GroupState, end_due, owner};
 use crate::fences::FENCED_MS;
+use crate::group::EndCause;
 use crate::group::clients::{Client, usage_of};
 use crate::group::sessions::SessionNo;
 use crate::group::users::Usage;
@@ -48,7 +49,10 @@ impl GroupState {
             // A connection of another user is not a reconnect, so it must not cancel a postponed will.
             old.will_after_s.take_if(|_| is_foreign);
             if self.is_over(&old) && old.expiry_s > 0 {
-                self.note_expiry(&open.client, &old, effects);
+                self.note_loss(&open.client, &old, EndCause::Expired, effects);
+            } else if is_foreign {
+                let cause = EndCause::TakenBy(client.user.as_deref().map(str::to_owned));
+                self.note_loss(&open.client, &old, cause, effects);
             }
             open.clean |= self.is_over(&old);
             self.take_over(from, &open, old, &mut client, &mut reply, effects);

@@ -13,6 +13,7 @@ use flotte_proto::{
 };
 
 use super::{Effects, GroupState, end_due};
+use crate::group::EndCause;
 use crate::group::clients::Client;
 use crate::group::outbox::{Held, OutboxEntry};
 use crate::group::sessions::{
@@ -52,8 +53,14 @@ impl GroupState {
         Some(Expiry { since_ms, due_ms })
     }
 
-    /// Reports the messages of a session that has expired.
-    pub(super) fn note_expiry(&self, id: &[u8], client: &Client, effects: &mut Effects) {
+    /// Reports the messages of a session that ends although its client has not asked for that.
+    pub(super) fn note_loss(
+        &self,
+        id: &[u8],
+        client: &Client,
+        cause: EndCause,
+        effects: &mut Effects,
+    ) {
         let queue = client
             .session
             .and_then(|number| self.sessions.holds(number));
@@ -61,7 +68,7 @@ impl GroupState {
             effects.ended_backlogs.push(EndedBacklog {
                 name: String::from_utf8_lossy(id).into_owned(),
                 is_shared: false,
-                has_expired: true,
+                cause,
                 messages,
             });
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotte_proto::session_command::Command;
 
 use super::{Effects, GroupState, NEVER_S};
+use crate::group::EndCause;
 use crate::group::clients::Client;
 use crate::group::wills::{could_return, will_due};
 
@@ -65,7 +66,7 @@ impl GroupState {
         if let Some(home) = client.home.take() {
             self.leave_behind(home, id, epoch, effects);
         }
-        self.note_expiry(id, &client, effects);
+        self.note_loss(id, &client, EndCause::Expired, effects);
         self.end_session(&mut client, effects);
         if client.will_after_s.is_none()
             && let Some(will) = client.will.take()

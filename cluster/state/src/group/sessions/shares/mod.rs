@@ -59,6 +59,7 @@ pub use summary::ShareQueue;
 use super::counts::Counts;
 use super::queue::QueuedCopy;
 use super::{Backlog, Ceiling, EndedBacklog, Enqueued, GOES_BACK, PayloadFiles};
+use crate::group::EndCause;
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
@@ -247,7 +248,11 @@ impl Shares {
         apply.updates.ended_backlog = (messages > 0).then(|| EndedBacklog {
             name: text.to_string(),
             is_shared: true,
-            has_expired,
+            cause: if has_expired {
+                EndCause::Expired
+            } else {
+                EndCause::LastMemberLeft
+            },
             messages,
         });
         apply.updates.ended = Some(EndedShareRecord {
