@@ -143,6 +143,7 @@ class Contract:
             api("POST /roles", status, body={"name": "device", "rules": [{"effect": "allow"}]})
             api("POST /users", status, body={"name": "pump", "generate_secret": True, "roles": ["device"]})
         api("POST /user-batches", body={"items": [{"name": "pump", "generate_secret": True}]})
+        api("POST /access-costs", body={"role": {"name": "device", "rules": []}})
         for path, name in [("users", "pump"), ("roles", "device")]:
             api.items(f"GET /{path}")
             api(f"GET /{path}/{{name}}", id=name)
@@ -211,6 +212,13 @@ class Contract:
         self.processes.kill("node-2")
         for name in "status nodes groups overview listeners doctor clients top sessions subscriptions shares traces".split():
             self.api(f"GET /{name}")
+
+    def test_each_cost_has_a_command_that_asks(self):
+        costs = [one["x-cost"] for path in self.api.document["paths"].values() for one in path.values() if "x-cost" in one]
+        assert costs
+        for cost in costs:
+            usage = subprocess.check_output([self.flotte, "ctl", *cost["command"].split(), "--help"], text=True)
+            assert "--if-safe" in usage or "--confirm" in usage, cost
 
     def test_every_operation_has_succeeded(self):
         operations = {one["operationId"] for path in self.api.document["paths"].values() for one in path.values()}

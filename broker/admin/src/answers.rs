@@ -91,6 +91,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::sinks::stand_in::StandIn,
         crate::endpoints::sinks::state::FindLanes,
         crate::endpoints::users::EnforceUsers,
+        crate::endpoints::users::costs::Foresee,
         crate::endpoints::why::Inquiry,
         crate::endpoints::cluster::doctor::Clock,
         crate::endpoints::cluster::doctor::Examine,

@@ -64,9 +64,12 @@ pub struct Queue {
     /// When the oldest message was queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_since: Option<String>,
-    /// Messages that the full queue has dropped or refused.
+    /// Messages that the full queue has dropped or refused, and those of `denied`.
     #[serde(default)]
     pub dropped: u64,
+    /// Messages that were dropped because the rules did not let the client receive them.
+    #[serde(default)]
+    pub denied: u64,
     /// The time until the queue is full at its present growth. 0 if it has just overflowed, and `None` if it does not grow.
     #[serde(default)]
     pub full_in_s: Option<u64>,

@@ -96,6 +96,36 @@ pub struct UsersQuery {
     pub cursor: Option<String>,
 }
 
+/// A change of rights. It has exactly one of its fields.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AccessChange {
+    /// As for `POST /api/v1/roles`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role: Option<SetRole>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserRights>,
+    /// The name of a user to remove.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remove_user: Option<String>,
+}
+
+/// These fields of `POST /api/v1/users`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UserRights {
+    pub name: String,
+    pub roles: Option<Vec<String>>,
+    pub rules: Option<Vec<Value>>,
+}
+
+/// What a change of rights would cost.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AccessCosts {
+    /// One sentence for each cost. Empty if the change is safe.
+    pub costs: Vec<String>,
+}
+
 /// Access rules that users share.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct UserRole {

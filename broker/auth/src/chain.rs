@@ -190,7 +190,7 @@ impl Authenticator {
         verdict
     }
 
-    fn has_password(&self, method: Method, name: &str) -> bool {
+    pub(crate) fn has_password(&self, method: Method, name: &str) -> bool {
         match (method, &self.passwords, &self.users) {
             (Method::PasswordFile, Some(passwords), _) => passwords.table.read().knows(name),
             (Method::Cluster, _, Some(users)) => users.has_password(name),

@@ -2,7 +2,10 @@
 
 use flotte_api::bans::{Ban, BanQuery, NewBan};
 use flotte_api::page::{Page, PageQuery};
-use flotte_api::users::{SetRole, SetUser, User, UserBatch, UserBatchResult, UserRole, UsersQuery};
+use flotte_api::users::{
+    AccessChange, AccessCosts, SetRole, SetUser, User, UserBatch, UserBatchResult, UserRole,
+    UsersQuery,
+};
 
 use crate::endpoints::clients::bans;
 use crate::endpoints::users::{self, roles};
@@ -70,7 +73,13 @@ pub(super) fn users() -> Subject {
             id: "setUser",
             summary: "Create or change a user",
             handler: buffered(users::set),
-            access: Access::Operator(Audit::Summary, Cost::Free),
+            access: Access::Operator(
+                Audit::Summary,
+                Cost::Has {
+                    what: "Queued messages that new rights deny are dropped",
+                    command: "users set",
+                },
+            ),
             schema: |it| {
                 it.body::<SetUser>()
                     .answer::<User>(200, "The user was changed")
@@ -91,7 +100,13 @@ pub(super) fn users() -> Subject {
             id: "removeUser",
             summary: "Remove a user",
             handler: buffered(users::remove),
-            access: Access::Operator(Audit::Target, Cost::Free),
+            access: Access::Operator(
+                Audit::Target,
+                Cost::Has {
+                    what: "Another login method may then accept the name, without its rules",
+                    command: "users remove",
+                },
+            ),
             schema: |it| it.done().errors(OF_REMOVING),
         },
         Route {
@@ -119,7 +134,13 @@ pub(super) fn users() -> Subject {
             id: "setRole",
             summary: "Create or change a role",
             handler: buffered(roles::set),
-            access: Access::Operator(Audit::Body, Cost::Free),
+            access: Access::Operator(
+                Audit::Body,
+                Cost::Has {
+                    what: "Queued messages that new rules deny are dropped",
+                    command: "roles set",
+                },
+            ),
             schema: |it| {
                 it.body::<SetRole>()
                     .answer::<UserRole>(200, "The role was changed")
@@ -142,6 +163,14 @@ pub(super) fn users() -> Subject {
             handler: buffered(roles::remove),
             access: Access::Operator(Audit::Target, Cost::Free),
             schema: |it| it.done().errors(OF_REMOVING),
+        },
+        Route {
+            request: "POST /access-costs",
+            id: "getAccessCosts",
+            summary: "What a change of a user or role would cost",
+            handler: buffered(users::costs::costs),
+            access: Access::Operator(Audit::Body, Cost::Free),
+            schema: |it| it.body::<AccessChange>().ok::<AccessCosts>(),
         },
     ];
     Subject {

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use flotte_cluster_users::check::ROLES_MAX;
-use flotte_cluster_users::{Directory, Entry};
+use flotte_cluster_users::{Directory, Entry, Users};
 use flotte_config::auth::Method;
 use flotte_mqtt::reason::ReasonCode;
 use foldhash::quality::RandomState;
@@ -75,6 +75,16 @@ impl Authenticator {
         };
         let table = Arc::clone(&passwords.table.read());
         table.hashes().filter(differs).count()
+    }
+
+    /// The methods that may let a client in under this name, if the cluster does not store it.
+    pub fn methods_beside_cluster(&self, name: &str) -> Vec<Method> {
+        let may_accept = |method: &Method| match method {
+            Method::Cluster => false,
+            Method::PasswordFile => self.has_password(*method, name),
+            _ => true,
+        };
+        self.chain.iter().copied().filter(may_accept).collect()
     }
 
     /// Hashes a new password, in turn with the logins. `None` if too many of them wait.
@@ -172,18 +182,8 @@ impl ClusterUsers {
             .map(|entry| self.account_of(entry))
     }
 
-    fn account_of(&self, Entry { user, role_rules }: Entry) -> Arc<Account> {
-        let own =
-            (!user.rules.is_empty()).then(|| StoredRules::new(user.rules.into(), Refusal::User));
-        let roles = user.roles.into_iter().zip(role_rules);
-        Arc::new(Account {
-            epoch: user.epoch,
-            is_disabled: user.disabled,
-            rules: own
-                .into_iter()
-                .chain(roles.map(|(name, text)| self.role(name, text)))
-                .collect(),
-        })
+    fn account_of(&self, entry: Entry) -> Arc<Account> {
+        account(entry, |name, text| self.role(name, text))
     }
 
     fn role(&self, name: String, text: Arc<str>) -> Arc<StoredRules> {
@@ -194,11 +194,54 @@ impl ClusterUsers {
         if roles.len() >= 2 * ROLES_MAX {
             roles.clear();
         }
-        let shown = Arc::<str>::from(name.as_str());
-        let rules = StoredRules::new(text, |place| Refusal::Role(Arc::clone(&shown), place));
+        let rules = role_rules(&name, text);
         roles.insert(name, Arc::clone(&rules));
         rules
     }
+}
+
+/// The accounts in some state of the users, such as the one that a change would lead to.
+pub struct Accounts {
+    users: Users,
+    roles: HashMap<String, Arc<StoredRules>, RandomState>,
+}
+
+impl Accounts {
+    pub fn new(users: Users) -> Self {
+        let roles = HashMap::default();
+        Self { users, roles }
+    }
+
+    pub fn of(&mut self, name: &str) -> Option<Arc<Account>> {
+        Some(account(self.users.entry(name)?, |name, text| {
+            let rules = self
+                .roles
+                .entry(name)
+                .or_insert_with_key(|name| role_rules(name, text));
+            Arc::clone(rules)
+        }))
+    }
+}
+
+fn account(
+    Entry { user, role_rules }: Entry,
+    mut role: impl FnMut(String, Arc<str>) -> Arc<StoredRules>,
+) -> Arc<Account> {
+    let own = (!user.rules.is_empty()).then(|| StoredRules::new(user.rules.into(), Refusal::User));
+    let roles = user.roles.into_iter().zip(role_rules);
+    Arc::new(Account {
+        epoch: user.epoch,
+        is_disabled: user.disabled,
+        rules: own
+            .into_iter()
+            .chain(roles.map(|(name, text)| role(name, text)))
+            .collect(),
+    })
+}
+
+fn role_rules(name: &str, text: Arc<str>) -> Arc<StoredRules> {
+    let shown = Arc::<str>::from(name);
+    StoredRules::new(text, |place| Refusal::Role(Arc::clone(&shown), place))
 }
 
 fn verify_slowly(hash: &str, password: &[u8]) -> bool {

@@ -34,7 +34,7 @@ pub(crate) async fn complete(shared: &Shared, mut readings: Vec<&mut Reading>) {
 }
 
 /// The dropped and the queued messages of these clients, for as many as fit into one query.
-pub(super) async fn read(shared: &Shared, ids: Vec<String>) -> Vec<Option<(u64, u64)>> {
+pub(crate) async fn read(shared: &Shared, ids: Vec<String>) -> Vec<Option<(u64, u64)>> {
     if ids.is_empty() {
         return Vec::new();
     }

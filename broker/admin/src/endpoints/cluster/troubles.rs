@@ -20,8 +20,8 @@ pub(crate) const LAG_MS_MAX: u64 = 300_000;
 /// How long a drop is reported.
 const DROPS_FOR_S: u64 = 30;
 
-/// The drops that nobody has asked for, each with its cause and remedy. The other reasons follow from rules or from the protocol.
-const DROPS: [(&str, &str); 3] = [
+/// The drops that nobody has asked for, each with its cause and remedy. The other reasons follow from the protocol.
+const DROPS: [(&str, &str); 4] = [
     (
         DropReason::QueueFull.label(),
         "the queues of slow or absent subscribers are full: find them with `flotte ctl top --sort drops`, then speed them up, purge \
@@ -35,6 +35,11 @@ const DROPS: [(&str, &str); 3] = [
         DropReason::TooLarge.label(),
         "they exceed the Maximum Packet Size of their subscribers: find those with `flotte ctl top --sort drops`, then raise their \
          limit, or publish smaller messages",
+    ),
+    (
+        DropReason::Denied.label(),
+        "the rules do not let their subscribers receive them: `flotte ctl sessions` shows who drops them, and `flotte ctl why` the \
+         rule; mend that rule, or the subscription",
     ),
 ];
 

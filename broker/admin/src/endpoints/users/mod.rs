@@ -2,6 +2,7 @@
 //! is shown.
 
 mod commit;
+pub(crate) mod costs;
 pub(crate) mod roles;
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! What a command will cost: data that it deletes, a majority or a margin that it takes, or a change that cannot be undone.
-//! Each cost is a sentence. They come from requests that change nothing, and that older nodes answer, too.
+//! Each cost is a sentence. They come from requests that change nothing. Older nodes answer them too, except for rights.
 
 pub(super) mod data;
 pub(super) mod nodes;
@@ -8,10 +8,12 @@ use std::io::{self, BufRead as _, IsTerminal as _};
 
 use clap::Args;
 use flotte_api::output::note;
+use flotte_api::users::{AccessChange, AccessCosts};
+use flotte_text::visible::Visible;
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 
-use super::http::CtlError;
+use super::http::{Api, CtlError};
 
 /// The sentences, or why they cannot be known.
 pub(super) type Costs = Result<Vec<String>, CtlError>;
@@ -65,6 +67,21 @@ impl Consent {
                 "not confirmed, so nothing was changed".into(),
             )),
         }
+    }
+}
+
+/// Only the nodes know the rights of their clients.
+pub(super) fn of_access(api: &Api, change: &AccessChange) -> Costs {
+    match api.post::<AccessCosts>("/access-costs", &serde_json::json!(change)) {
+        Ok(answer) => Ok(Vec::from_iter(
+            answer.costs.iter().map(|cost| Visible(cost).to_string()),
+        )),
+        // The command itself reports a bad request, or a missing right.
+        Err(CtlError::Rejected(why)) if why.is_of_caller() => Ok(Vec::new()),
+        Err(CtlError::Unknown(_)) => Err(CtlError::Refused(
+            "the version of this node cannot tell it".into(),
+        )),
+        Err(error) => Err(error),
     }
 }
 

@@ -32,6 +32,11 @@ impl Rejection {
         }
     }
 
+    /// Whether the status is 4xx.
+    pub(crate) fn is_of_caller(&self) -> bool {
+        matches!(self.document["status"].as_u64(), Some(400..500))
+    }
+
     /// The response that a node would give to a request that is too large to send.
     pub(crate) fn too_large(detail: &str) -> Self {
         Self {

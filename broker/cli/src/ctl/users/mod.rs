@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use flotte_api::Exit;
 use flotte_api::output::note;
-use flotte_api::users::{Credential, SetUser, User};
+use flotte_api::users::{AccessChange, Credential, SetUser, User, UserRights};
 use flotte_text::text_file;
 use flotte_text::visible::Visible;
 use serde_json::{Value, json};
 
 use super::backup::transfer::file_error;
+use super::costs::{self, Consent};
 use super::http::{Api, CtlError, path_segment};
 use super::objects::{CHANGE_MAX, Named, bad_file, remove};
 use super::show::or_dash;
@@ -42,8 +43,13 @@ pub(super) enum UsersCommand {
     Disable(Named),
     /// Let a disabled user log in again.
     Enable(Named),
-    /// Remove a user, and close its connections. A certificate or token for the name still logs in: `disable` stops that.
-    Remove(Named),
+    /// Remove a user, and close its connections. A password file, certificate or token for the name still logs in: `disable` stops that.
+    Remove {
+        /// The user name.
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// Create or change the users of a password file or CSV file. Checks the whole file first.
     Import(import::ImportArguments),
     /// Create users with generated secrets for a list of names, and write the secrets to a CSV file.
@@ -66,6 +72,8 @@ pub(super) struct SetArguments {
     /// A file with a JSON list of rules for this user alone.
     #[arg(long, value_name = "FILE")]
     rules: Option<PathBuf>,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Result<Exit, CtlError> {
@@ -83,11 +91,30 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
             return list(api, json, "/users", asked.into_iter().flatten(), table);
         }
         Some(UsersCommand::Show(Named { name })) => get(&name)?,
-        Some(UsersCommand::Set(arguments)) => post(arguments.request()?)?,
+        Some(UsersCommand::Set(arguments)) => {
+            let (consent, user) = (arguments.consent, arguments.request()?);
+            if user.roles.is_some() || user.rules.is_some() {
+                let (name, roles, rules) =
+                    (user.name.clone(), user.roles.clone(), user.rules.clone());
+                let change = AccessChange {
+                    user: Some(UserRights { name, roles, rules }),
+                    ..AccessChange::default()
+                };
+                consent.check(costs::of_access(api, &change))?;
+            }
+            post(user)?
+        }
         // A mistyped name must fail, and not create a user.
         Some(UsersCommand::Disable(Named { name })) => post(with_flag(get(&name)?.name, true))?,
         Some(UsersCommand::Enable(Named { name })) => post(with_flag(get(&name)?.name, false))?,
-        Some(UsersCommand::Remove(Named { name })) => return remove(api, json, "user", &name),
+        Some(UsersCommand::Remove { name, consent }) => {
+            let change = AccessChange {
+                remove_user: Some(name.clone()),
+                ..AccessChange::default()
+            };
+            consent.check(costs::of_access(api, &change))?;
+            return remove(api, json, "user", &name);
+        }
         Some(UsersCommand::Import(arguments)) => return arguments.run(api, json),
         Some(UsersCommand::Generate(arguments)) => return arguments.run(api, json),
     };

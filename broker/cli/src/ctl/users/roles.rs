@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use flotte_api::Exit;
-use flotte_api::users::{SetRole, UserRole};
+use flotte_api::users::{AccessChange, SetRole, UserRole};
 use serde_json::json;
 
 use super::{CHANGE_MAX, Named, read_rules, remove, rule_lines};
+use crate::ctl::costs::{self, Consent};
 use crate::ctl::http::{Api, CtlError, path_segment};
 use crate::ctl::table::Table;
 use crate::ctl::{list, pretty, write};
@@ -25,6 +26,8 @@ pub(in crate::ctl) enum RolesCommand {
         /// A file with a JSON list of rules.
         #[arg(long, value_name = "FILE")]
         rules: Option<PathBuf>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Remove a role that no user has.
     Remove(Named),
@@ -40,9 +43,18 @@ pub(in crate::ctl) fn run(
         RolesCommand::Show(Named { name }) => {
             api.get(&format!("/roles/{}", path_segment(&name)), &[])?
         }
-        RolesCommand::Set { name, rules } => {
+        RolesCommand::Set {
+            name,
+            rules,
+            consent,
+        } => {
             let rules = rules.as_deref().map(read_rules).transpose()?;
-            api.post_within("/roles", &json!(SetRole { name, rules }), CHANGE_MAX)?
+            let change = AccessChange {
+                role: Some(SetRole { name, rules }),
+                ..AccessChange::default()
+            };
+            consent.check(costs::of_access(api, &change))?;
+            api.post_within("/roles", &json!(change.role), CHANGE_MAX)?
         }
         RolesCommand::Remove(Named { name }) => return remove(api, json, "role", &name),
     };

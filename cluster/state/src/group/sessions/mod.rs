@@ -368,6 +368,7 @@ impl Sessions {
             bytes: session.queue.bytes(),
             in_flight: session.queue.sent_len(),
             overflowed: session.queue.overflowed(),
+            denied: session.queue.denied,
             oldest_ms: session.queue.oldest_ms().unwrap_or(0),
         })
     }

@@ -146,7 +146,7 @@ impl FrozenSession {
     pub fn add_to(mut self, digest: &mut Digest, part: &'static str) {
         use group_record::Record as R;
         match &mut self.head {
-            R::Session(head) => (head.overflowed, head.expires_from_ms) = (0, 0),
+            R::Session(head) => (head.overflowed, head.denied, head.expires_from_ms) = (0, 0, 0),
             R::Queue(head) => (head.overflowed, head.expires_from_ms) = (0, 0),
             _ => {}
         }
@@ -230,6 +230,7 @@ impl Slots {
             offered_end: queue.offered_end,
             expires_from_ms: queue.expires_from_ms(),
             overflowed: queue.overflowed(),
+            denied: queue.denied,
             behind_kept: queue.behind_kept,
             begun: session.begun.iter().map(|id| u32::from(*id)).collect(),
             since: session.since,
@@ -307,7 +308,7 @@ impl Sessions {
         let begun = record.begun.iter().filter_map(|id| u16::try_from(*id).ok());
         let mut queue = Queue::restored(record.first, record.sent_end, record.expires_from_ms)
             .with_counts(record.overflowed, record.behind_kept);
-        queue.offered_end = record.offered_end;
+        (queue.offered_end, queue.denied) = (record.offered_end, record.denied);
         let number = self.insert(Session {
             client: (*record.client).into(),
             since: record.since,

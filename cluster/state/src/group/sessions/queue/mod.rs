@@ -73,6 +73,8 @@ pub(super) struct Queue {
     unreceived: u32,
     /// Copies that the full queue has dropped. For operators only: a snapshot of an older version lacks it, so replicas may differ.
     overflowed: u64,
+    /// Copies that the client was not allowed to receive. Like `overflowed`, it is only for operators.
+    pub denied: u32,
     bytes: u64,
     /// The part of `bytes` that files cannot take.
     resident_bytes: u64,
@@ -330,6 +332,7 @@ impl Queue {
             } else {
                 copy.stage = Stage::Done;
                 self.undone -= 1;
+                self.denied = self.denied.saturating_add((fate == Fate::Denied).into());
                 counts.settle(fate);
             }
             self.release(message.as_deref(), counts);

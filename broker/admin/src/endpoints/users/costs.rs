@@ -1,0 +1,321 @@
+//! Tells what a change of rights would cost, and changes nothing. Each node applies the change to a copy of the users. It then
+//! compares the rights of its own clients, and of the offline sessions with messages in the groups that it leads.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::Response;
+use flotte_api::users::{AccessChange, AccessCosts};
+use flotte_auth::acl::{Granted, Rules, Subject};
+use flotte_auth::users::Accounts;
+use flotte_cluster::users::{
+    Change, ChangeUsers, Changed, RoleChange, RoleNames, UserChange, UserChanges, Users, check,
+};
+use flotte_core::notices::NAME_CHARS_MAX;
+use flotte_core::router::qos_from;
+use flotte_core::state::Shared;
+use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
+use flotte_mqtt::{ClientId, QoS};
+use flotte_text::visible::cut;
+use serde::{Deserialize, Serialize};
+
+use super::stored_rules;
+use crate::context::Context;
+use crate::endpoints::changes::invalid;
+use crate::endpoints::clients::stored_queues;
+use crate::erased;
+use crate::queries::{self, Query};
+
+/// A node must answer within three seconds.
+const LOOK_MAX: Duration = Duration::from_secs(2);
+/// The queues of this many connected durable clients of a node are read from their groups.
+const DURABLE_MAX: usize = 200;
+
+pub(crate) async fn costs(
+    State(context): State<Context>,
+    Json(asked): Json<AccessChange>,
+) -> Result<Json<AccessCosts>, Response> {
+    let shared = &context.shared;
+    let change = change_of(&asked).map_err(|why| invalid(&why))?;
+    let is_stored = shared.cluster().read_users(|users| match &change {
+        Change::SetRole(role) => users.role(&role.name).is_some(),
+        Change::SetUsers(changes) => changes
+            .users
+            .iter()
+            .any(|user| users.user(&user.name).is_some()),
+        Change::RemoveUser(name) => users.user(name).is_some(),
+        Change::RemoveRole(_) => false,
+    });
+    if !is_stored {
+        return Ok(Json(AccessCosts { costs: Vec::new() }));
+    }
+    let answers = queries::ask_all(shared, &Foresee(asked)).await;
+    let mut all = Harm::default();
+    for (_, mut harm) in answers.given {
+        let queues = stored_queues::read(shared, std::mem::take(&mut harm.durable)).await;
+        harm.messages += queues
+            .into_iter()
+            .flatten()
+            .map(|(_, messages)| messages)
+            .sum::<u64>();
+        all.add(harm);
+    }
+    let unknown = answers
+        .missing
+        .iter()
+        .map(|why| format!("the whole cost is not known: {why}"));
+    let costs = all.sentences().into_iter().chain(unknown).collect();
+    Ok(Json(AccessCosts { costs }))
+}
+
+fn change_of(asked: &AccessChange) -> Result<Change, String> {
+    let rules = |rules: &Option<Vec<_>>| rules.clone().map(stored_rules).transpose();
+    let change = match (&asked.role, &asked.user, &asked.remove_user) {
+        (Some(role), None, None) => Change::SetRole(RoleChange {
+            name: role.name.clone(),
+            rules: rules(&role.rules)?,
+        }),
+        (None, Some(user), None) => Change::SetUsers(UserChanges {
+            users: vec![UserChange {
+                name: user.name.clone(),
+                roles: user.roles.clone().map(|names| RoleNames { names }),
+                rules: rules(&user.rules)?,
+                ..UserChange::default()
+            }],
+        }),
+        (None, None, Some(name)) => Change::RemoveUser(name.clone()),
+        _ => return Err("give exactly one of `role`, `user` and `remove_user`".into()),
+    };
+    check::command(&change).map(|()| change)
+}
+
+/// Asks a node what a change would do.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Foresee(AccessChange);
+
+impl Query for Foresee {
+    const NAME: &'static str = "access_costs";
+    type Answer = Harm;
+
+    async fn answer(self, context: Context) -> Harm {
+        let look = erased::spawn_blocking(move || match change_of(&self.0).ok()? {
+            Change::RemoveUser(name) => Some(Harm::of_removal(&context.shared, &name)),
+            change => Some(Harm::of_rights(&context.shared, change)),
+        });
+        look.await.ok().flatten().unwrap_or(Harm {
+            is_partial: true,
+            ..Harm::default()
+        })
+    }
+}
+
+/// What a change would do at one node, or at all.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Harm {
+    /// The clients that would get less from a subscription.
+    readers: Clients,
+    /// What waits for the `readers`, except for those in `durable`.
+    messages: u64,
+    /// The ids of connected `readers` whose groups hold their queues.
+    durable: Vec<String>,
+    /// The clients that could not connect again.
+    shut_out: Clients,
+    /// The login methods that may accept the name of a removed user.
+    methods: BTreeSet<String>,
+    is_partial: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Clients {
+    count: u64,
+    example: Option<String>,
+}
+
+impl Harm {
+    fn of_removal(shared: &Shared, name: &str) -> Self {
+        let methods = shared.auth.methods_beside_cluster(name).into_iter();
+        let methods = methods.map(|method| method.as_str().to_owned()).collect();
+        Self {
+            methods,
+            ..Self::default()
+        }
+    }
+
+    /// Takes time linear in the sessions.
+    fn of_rights(shared: &Shared, change: Change) -> Self {
+        let (mut harm, cluster, began) = (Self::default(), shared.cluster(), Instant::now());
+        let Some(rules) = shared
+            .router
+            .acl()
+            .rules()
+            .filter(|_| shared.auth.has_cluster_users())
+        else {
+            return harm;
+        };
+        let before = cluster.read_users(Users::clone);
+        let mut after = before.clone();
+        let command = ChangeUsers {
+            change: Some(change),
+            only_new: false,
+        };
+        after.apply(command, 0, u64::MAX, &mut Changed::default());
+        let (mut before, mut after) = (Accounts::new(before), Accounts::new(after));
+        let mut judge = |who: &Subject| {
+            let name = who.username.as_deref()?;
+            let (before, after) = (before.of(name), after.of(name));
+            (before != after).then(|| Rights {
+                rules: &rules,
+                before: who.with_account(before),
+                after: who.with_account(after),
+            })
+        };
+        for session in shared
+            .registry
+            .all()
+            .iter()
+            .filter(|session| session.is_connected())
+        {
+            let Some(rights) = session.subject().and_then(|who| judge(&who)) else {
+                continue;
+            };
+            harm.note_login(&rights);
+            let lost = session
+                .subscriptions()
+                .lock()
+                .iter()
+                .find_map(|(one, options)| rights.lost(&one.filter, options.qos));
+            let Some(example) = lost else { continue };
+            harm.readers.add(1, Some(example));
+            if !session.is_durable() {
+                harm.messages += session.output().lock().counts().0 as u64;
+            } else if harm.durable.len() < DURABLE_MAX {
+                harm.durable.push(session.client.as_str().into());
+            } else {
+                harm.is_partial = true;
+            }
+        }
+        let led = BTreeSet::from_iter(cluster.led_sessions().iter().map(|led| led.group));
+        cluster.visit_offline("", |stored| {
+            let is_late = began.elapsed() > LOOK_MAX;
+            harm.is_partial |= is_late;
+            if is_late || !led.contains(&stored.group()) {
+                return ControlFlow::Break(());
+            }
+            let messages = stored.queue().map_or(0, |queue| queue.messages);
+            let id = ClientId::try_from(stored.id())
+                .ok()
+                .filter(|_| messages > 0);
+            let who = id.map(|id| Subject::new(stored.user().map(Into::into), id, None));
+            if let Some(rights) = who.and_then(|who| judge(&who)) {
+                harm.note_login(&rights);
+                let lost = |(text, options): (&str, u8)| {
+                    rights.lost(
+                        &SubscriptionFilter::try_from(text).ok()?.filter,
+                        qos_from(u32::from(options & 3))?,
+                    )
+                };
+                if let Some(example) = stored.filters().find_map(lost) {
+                    harm.readers.add(1, Some(example));
+                    harm.messages += messages;
+                }
+            }
+            ControlFlow::Continue(())
+        });
+        harm
+    }
+
+    fn note_login(&mut self, rights: &Rights<'_>) {
+        if rights.rules.may_connect(&rights.before) && !rights.rules.may_connect(&rights.after) {
+            self.shut_out.add(1, Some(rights.client()));
+        }
+    }
+
+    fn add(&mut self, more: Self) {
+        self.readers.add(more.readers.count, more.readers.example);
+        self.shut_out
+            .add(more.shut_out.count, more.shut_out.example);
+        self.messages += more.messages;
+        self.methods.extend(more.methods);
+        self.is_partial |= more.is_partial;
+    }
+
+    fn sentences(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        if let Some(readers) = self.readers.named() {
+            let waiting = match self.messages {
+                0 => String::new(),
+                count => format!(", and so are up to {count} that wait now"),
+            };
+            all.push(format!("the new rules deny topics of the subscriptions of {readers}: such messages are dropped{waiting}"));
+        }
+        all.extend(self.shut_out.named().map(|clients| {
+            format!("the new rules refuse the client ids of {clients} at the next connect")
+        }));
+        if !self.methods.is_empty() {
+            let methods = Vec::from_iter(self.methods.iter().map(String::as_str)).join("` or `");
+            all.push(format!(
+                "the name may still log in by the method `{methods}`, and then only the rule file and `acl.default` limit it: to shut it \
+                 out, use `flotte ctl users disable`"
+            ));
+        }
+        all.extend(
+            self.is_partial
+                .then(|| "there are too many sessions to count all".into()),
+        );
+        all
+    }
+}
+
+impl Clients {
+    fn add(&mut self, count: u64, example: Option<String>) {
+        self.count += count;
+        self.example = self.example.take().or(example);
+    }
+
+    fn named(&self) -> Option<String> {
+        let example = self.example.as_ref()?;
+        Some(match self.count {
+            1 => format!("1 client ({example})"),
+            count => format!("{count} clients (such as {example})"),
+        })
+    }
+}
+
+/// One client before and after the change.
+struct Rights<'a> {
+    rules: &'a Rules,
+    before: Subject,
+    after: Subject,
+}
+
+impl Rights<'_> {
+    fn client(&self) -> String {
+        format!("{:?}", cut(self.before.client.as_str(), NAME_CHARS_MAX))
+    }
+
+    /// Names the client and the filter, if that subscription would get less.
+    fn lost(&self, filter: &TopicFilter, qos: QoS) -> Option<String> {
+        let reach = |who| {
+            let is_whole = self.rules.granted(who, filter, qos) == Some(Granted::Whole);
+            let exceptions = self.rules.exceptions(who, filter, qos).len();
+            // Each is better than the next: all topics, all but some, only some, none.
+            (
+                is_whole,
+                self.rules.granted(who, filter, qos).is_some(),
+                self.rules.grant_of(who, filter, qos).is_some(),
+                usize::MAX - exceptions,
+            )
+        };
+        (reach(&self.after) < reach(&self.before)).then(|| {
+            format!(
+                "{} with {:?}",
+                self.client(),
+                cut(filter.as_str(), NAME_CHARS_MAX)
+            )
+        })
+    }
+}
