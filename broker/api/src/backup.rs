@@ -94,6 +94,9 @@ pub struct Restored {
     /// Each pattern of device topics that was not added to the cluster, with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub patterns_left_out: Vec<String>,
+    /// Sentences about the users and roles that the cluster had, and that differ from the backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub user_notes: Vec<String>,
 }
 
 impl From<&Contents> for Backup {

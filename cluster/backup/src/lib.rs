@@ -19,3 +19,31 @@ pub struct LeftOut {
     /// A client of this cluster has used the topic or the client id since. Also the queued messages of sessions that are left out.
     pub displaced: Items,
 }
+
+/// The users and roles that a cluster had before a restore, as far as they differ from the backup.
+#[derive(Debug, Default)]
+pub struct OwnUsers {
+    /// They stay different.
+    pub kept: Names,
+    pub replaced: Names,
+    /// The users that the backup lacks. They stay.
+    pub extra: Names,
+}
+
+/// A count, with the first few names.
+#[derive(Debug, Default)]
+pub struct Names {
+    pub count: u64,
+    pub first: Vec<String>,
+}
+
+impl Names {
+    const FIRST_MAX: usize = 10;
+
+    pub fn add(&mut self, kind: &str, name: &str) {
+        self.count += 1;
+        if self.first.len() < Self::FIRST_MAX {
+            self.first.push(format!("{kind} {name:?}"));
+        }
+    }
+}

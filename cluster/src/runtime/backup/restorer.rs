@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotte_cluster_backup::{Decoder, Error, Items, LeftOut};
+use flotte_cluster_backup::{Decoder, Error, Items, LeftOut, OwnUsers};
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::backup::message::PIECE_BYTES;
@@ -107,7 +107,7 @@ impl Restorer {
         backup: u64,
         limits: QueueLimits,
         read: &AtomicU64,
-    ) -> BoxFuture<'_, Result<Option<LeftOut>, Error>> {
+    ) -> BoxFuture<'_, Result<Option<(LeftOut, OwnUsers)>, Error>> {
         Box::pin(async move {
             self.check(backup)?;
             self.attempt.backup = backup;
@@ -119,10 +119,12 @@ impl Restorer {
                 // No pattern is declared during a restore, so this replica now learns all of them.
                 let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
                 self.node.meta_applied(index).await;
-                users::restore(
+                let is_second = ![0, backup].contains(&self.survey.meta.backup);
+                let own_users = users::restore(
                     &self.node,
                     &self.attempt.incarnation,
                     Reader::new(&file, &AtomicU64::new(0)),
+                    is_second,
                 )
                 .await?;
                 let loader = Loader {
@@ -135,7 +137,7 @@ impl Restorer {
                     pending_bytes: 0,
                     left_out: LeftOut::default(),
                 };
-                left_out = Some(loader.run(Reader::new(&file, read)).await?);
+                left_out = Some((loader.run(Reader::new(&file, read)).await?, own_users));
                 self.attempt.step(GroupId::META, RestoreStep::Seal).await?;
             }
             self.route(Reader::new(&file, read), limits).await?;

@@ -15,7 +15,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flotte_api::backup::{RestoreLine, RestoreQuery, RestoreState, Restored};
-use flotte_cluster::backup::{Contents, Error};
+use flotte_cluster::backup::{Contents, Error, Names, OwnUsers};
 use flotte_cluster::config::StorageLimits;
 use flotte_cluster::handle::{AddPatternError, RestoreNeeds};
 use flotte_config::Config;
@@ -122,14 +122,18 @@ pub(crate) async fn restore(
         let restored = restored.await;
         caller.has_result();
         match restored {
-            Ok((left_out, patterns_left_out)) => {
+            Ok((loaded, patterns_left_out)) => {
                 info!(id, "restored a backup");
+                let (left_out, own_users) = loaded.unzip();
+                let user_notes = user_notes(own_users.unwrap_or_default());
+                user_notes.iter().for_each(|note| warn!(id, "{note}"));
                 RestoreLine::Restored(Box::new(Restored {
                     backup: (&contents).into(),
                     expired: left_out.map(|left_out| left_out.expired.into()),
                     skipped: left_out.map(|left_out| left_out.displaced.into()),
                     over_limits,
                     patterns_left_out,
+                    user_notes,
                 }))
             }
             Err(error) => {
@@ -161,6 +165,30 @@ async fn add_patterns(context: &Context, patterns: Vec<String>) -> Result<Vec<St
         }
     }
     Ok(refused)
+}
+
+fn user_notes(own: OwnUsers) -> Vec<String> {
+    let all = [
+        (
+            own.kept,
+            "users and roles that differ from the backup, and stay as the cluster had them",
+        ),
+        (
+            own.replaced,
+            "users and roles from an earlier restore that this backup has replaced",
+        ),
+        (own.extra, "users that the backup lacks, and that stay"),
+    ];
+    let found = all.into_iter().filter(|(names, _)| names.count > 0);
+    let sentence = |(names, what): (Names, &str)| {
+        let more = if names.count > names.first.len() as u64 {
+            ", and more"
+        } else {
+            ""
+        };
+        format!("{what}: {} ({}{more})", names.count, names.first.join(", "))
+    };
+    found.map(sentence).collect()
 }
 
 /// Logs that a restore has stopped because its caller went away.

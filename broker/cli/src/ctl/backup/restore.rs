@@ -120,6 +120,9 @@ fn show(restored: &Restored) -> String {
     for pattern in &restored.patterns_left_out {
         text += &format!("pattern not added: {pattern}\n");
     }
+    for note in &restored.user_notes {
+        text += &format!("warning: {note}\n");
+    }
     for limit in &restored.over_limits {
         text += &format!("over a limit: {limit}\n");
     }
