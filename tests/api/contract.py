@@ -218,7 +218,7 @@ class Contract:
         assert costs
         for cost in costs:
             usage = subprocess.check_output([self.flotte, "ctl", *cost["command"].split(), "--help"], text=True)
-            assert "--if-safe" in usage or "--confirm" in usage, cost
+            assert "--if-safe" in usage or "--dry-run" in usage, cost
 
     def test_every_operation_has_succeeded(self):
         operations = {one["operationId"] for path in self.api.document["paths"].values() for one in path.values()}

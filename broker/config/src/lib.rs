@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::OnceLock;
 
+pub use load::environment::Variable;
 pub use load::error::{ConfigError, Origin, SetupError};
 pub use load::layer::{FILE_VARIABLE, Flag, Sources};
 pub use load::print::{default_file, effective_values};

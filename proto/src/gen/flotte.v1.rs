@@ -3990,6 +3990,9 @@ pub struct SessionRecord {
     /// Messages that the full queue has dropped. For operators: no command depends on it.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
+    /// Messages that the client was not allowed to receive. Like `overflowed`, it is only for operators.
+    #[prost(uint32, tag = "73")]
+    pub denied: u32,
     /// Since level 8: the latest refused QoS 2 publishes of the client, the oldest first.
     #[prost(message, repeated, tag = "70")]
     pub refusals: ::prost::alloc::vec::Vec<RefusalRecord>,
@@ -5362,6 +5365,9 @@ pub struct QueueSummary {
     /// Messages that the full queue has dropped.
     #[prost(uint64, tag = "65")]
     pub overflowed: u64,
+    /// Messages that the client was not allowed to receive.
+    #[prost(uint32, tag = "66")]
+    pub denied: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientSession {

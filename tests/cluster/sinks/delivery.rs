@@ -178,8 +178,27 @@ fn refused_messages_become_dead_letters_and_can_be_sent_again() {
     assert_eq!(hook.wait(&node, "/delivered", 499)["dead"], 1);
     assert_eq!(hook.records(499)[498]["id"], second["items"][0]["id"]);
     assert!(sinks(&node, &["dead", &hook.name]).contains("400 Bad Request"));
-    sinks(&node, &["dead", &hook.name, "--drop"]);
+    let kinds = || {
+        column(
+            admin::json(node.admin(), "/api/v1/status").expect("an answer")["problem_details"]
+                .as_array()
+                .expect("a list"),
+            "kind",
+        )
+    };
+    assert_eq!(kinds(), ["sink_dead_letters"]);
+    assert!(sinks(&node, &["dead", &hook.name, "--drop"]).contains("this deletes 1 dead letter"));
     assert_eq!(hook.get(&node, "")["dead"], 0);
+
+    sinks(&node, &["pause", &hook.name]);
+    assert_eq!(kinds(), ["sink_behind"]);
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..200).await });
+    let (said, code) =
+        crate::common::ctl(node.admin(), &["sinks", "remove", &hook.name, "--if-safe"]);
+    assert!(
+        code == Some(1) && said.contains("this deletes 200 messages"),
+        "{said}"
+    );
 }
 
 /// Each range has its own publisher. A lane lets another publisher pass refused records at once. For the same publisher, it may wait

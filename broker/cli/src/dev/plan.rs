@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use flotte_api::output::shell_word;
-use flotte_config::load::Variable;
+use flotte_config::Variable;
 
 use super::{Arguments, DevError};
 use crate::dev_certs;

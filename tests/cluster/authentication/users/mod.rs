@@ -1,5 +1,6 @@
 //! The users and roles that the cluster stores. No test waits after a change: its answer means that every node obeys it.
 
+mod costs;
 mod faults;
 mod import;
 mod logins;

@@ -309,7 +309,7 @@ fn a_lane_reports_the_messages_that_end_with_the_session_of_the_last_member() {
             effects
                 .ended_backlogs
                 .iter()
-                .map(|one| (one.messages, one.has_expired))
+                .map(|one| (one.messages, one.cause == crate::group::EndCause::Expired))
                 .eq([(1, is_offline)])
         );
     }
