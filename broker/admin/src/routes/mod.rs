@@ -68,7 +68,8 @@ mod tests {
             ("OPTIONS /api/v1/status", Some(Role::Operator)),
             ("PURGE /api/v1/anything", Some(Role::Operator)),
             ("GET /api/v1/backup", Some(Role::Operator)),
-            ("HEAD /api/v1/restore", Some(Role::Operator)),
+            ("HEAD /api/v1/restore/state", Some(Role::Operator)),
+            ("GET /api/v1/recover", Some(Role::Operator)),
         ] {
             let (method, path) = line.split_once(' ').unwrap();
             let access = rules.access(&method.parse().unwrap(), path);

@@ -28,6 +28,8 @@ struct Rule {
     path: String,
     access: Access,
     transfer: Transfer,
+    /// Its subject has nothing for viewers, so every request below its path needs an operator.
+    is_closed: bool,
 }
 
 /// What a connection is served.
@@ -40,8 +42,15 @@ pub(crate) struct Routes {
 impl Table {
     pub(crate) fn of(subjects: Vec<Subject>) -> Self {
         let (mut whole, mut streams, mut rules) = (Router::new(), Router::new(), Vec::new());
-        for route in subjects.into_iter().flat_map(|subject| subject.routes) {
-            let rule = Rule::new(route.method_and_path(), &route.handler, route.access);
+        let routes = subjects.into_iter().flat_map(|Subject { routes, .. }| {
+            let is_closed = routes
+                .iter()
+                .all(|route| matches!(route.access, Access::Operator(..)));
+            routes.into_iter().map(move |route| (route, is_closed))
+        });
+        for (route, is_closed) in routes {
+            let mut rule = Rule::new(route.method_and_path(), &route.handler, route.access);
+            rule.is_closed = is_closed;
             match rule.transfer {
                 Transfer::Buffered | Transfer::Uploaded => whole = rule.add(whole, route.handler),
                 Transfer::Streamed => streams = rule.add(streams, route.handler),
@@ -71,9 +80,14 @@ impl Table {
 impl Rules {
     /// A request without a route is guarded too: reading needs a viewer, and all else an operator.
     pub(crate) fn access(&self, method: &Method, path: &str) -> Access {
+        let is_closed = || {
+            self.0
+                .iter()
+                .any(|rule| rule.is_closed && path.starts_with(&rule.path))
+        };
         match self.find(method, path) {
             Some(rule) => rule.access,
-            None if matches!(*method, Method::GET | Method::HEAD) => Access::Viewer,
+            None if matches!(*method, Method::GET | Method::HEAD) && !is_closed() => Access::Viewer,
             None => Access::Operator(Audit::Target, Cost::Free),
         }
     }
@@ -105,6 +119,7 @@ impl Rule {
             path,
             access,
             transfer: handler.transfer,
+            is_closed: false,
         }
     }
 

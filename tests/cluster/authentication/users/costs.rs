@@ -40,7 +40,7 @@ fn a_typo_in_a_role_is_named_before_and_counted_after() {
             json!({ "name": "reader", "rules": allow("jobs/#") }),
         );
         let device = Device::add(node, json!({ "roles": ["reader"] }));
-        leave_queue(node, &device, "jobs/1").await;
+        leave_queue(node, &device, "jobs").await;
         let change = |filter: &str, flag: &str| {
             run(
                 node,
@@ -61,7 +61,7 @@ fn a_typo_in_a_role_is_named_before_and_counted_after() {
             .u16(flotte_tests::wire::prop::RECEIVE_MAXIMUM, 1)
             .u32(flotte_tests::wire::prop::SESSION_EXPIRY, 600);
         let mut reader = device
-            .join(node, durable(Version::V5, "jobs/1").props(limits))
+            .join(node, durable(Version::V5, "jobs").props(limits))
             .await;
         let first = reader.recv_kind(3).await;
         let (said, exit) = change("jbos/#", "--yes");
@@ -71,7 +71,7 @@ fn a_typo_in_a_role_is_named_before_and_counted_after() {
         );
         reader.send(flotte_tests::puback(first.packet_id())).await;
         wait_for("the count", || {
-            get(node, "sessions/jobs%2F1")["queue"]["dropped"].as_u64() >= Some(49)
+            get(node, "sessions/jobs")["queue"]["dropped"].as_u64() >= Some(49)
         });
         wait_for("the problem", || has_problem(node, "messages_dropped"));
     });
