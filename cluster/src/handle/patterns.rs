@@ -19,8 +19,8 @@ const SAMPLE: usize = 4_096;
 /// What the meta group holds.
 #[derive(Debug, Clone, Copy)]
 pub struct MetaLoad {
-    /// The last applied index.
-    pub index: u64,
+    /// Counts the changes of retained messages and routes. One log entry may have many. A snapshot sets it back to 0.
+    pub changes: u64,
     pub retained: usize,
     pub retained_bytes: u64,
     /// The routes to nodes and to session groups.
@@ -120,7 +120,7 @@ impl Cluster {
         let meta = self.node.meta.read();
         let mut placement = meta.placement().values();
         MetaLoad {
-            index: meta.index(),
+            changes: meta.changes,
             retained: meta.retained().len(),
             retained_bytes: meta.retained().bytes(),
             routes: meta.routes().counts().0 + meta.routes().count_group(),

@@ -13,11 +13,11 @@ use crate::erased;
 const ITEMS_MIN: usize = 1_000;
 const LARGE_ITEMS: usize = 100_000;
 const LARGE_BYTES: u64 = 64 << 20;
-pub(crate) const BUSY_ENTRIES_A_SECOND: f64 = 25.0;
-/// How long the log of the meta group is watched.
+pub(crate) const BUSY_CHANGES_A_SECOND: f64 = 25.0;
+/// How long the meta group is watched.
 const WATCH: Duration = Duration::from_secs(1);
 
-/// Returns `None` if there is nothing to suggest. `rate` is the entries a second of the meta group, if the caller knows that.
+/// Returns `None` if there is nothing to suggest. `rate` is the changes a second of the meta group, if the caller knows that.
 pub(crate) async fn suggestion(shared: &Shared, rate: Option<f64>) -> Option<Judgement> {
     let cluster = shared.cluster().clone();
     let before = cluster.meta_load();
@@ -36,7 +36,7 @@ pub(crate) async fn suggestion(shared: &Shared, rate: Option<f64>) -> Option<Jud
             Some(rate) => rate,
             None => watch_rate(shared).await,
         };
-        if rate < BUSY_ENTRIES_A_SECOND {
+        if rate < BUSY_CHANGES_A_SECOND {
             return None;
         }
         finding += &format!(", and writes {rate:.0} changes of them a second");
@@ -54,8 +54,8 @@ pub(crate) async fn suggestion(shared: &Shared, rate: Option<f64>) -> Option<Jud
 }
 
 async fn watch_rate(shared: &Shared) -> f64 {
-    let index = || shared.cluster().meta_load().index;
-    let (began, first) = (Instant::now(), index());
+    let total = || shared.cluster().meta_load().changes;
+    let (began, first) = (Instant::now(), total());
     tokio::time::sleep(WATCH).await;
-    index().saturating_sub(first) as f64 / began.elapsed().as_secs_f64()
+    total().saturating_sub(first) as f64 / began.elapsed().as_secs_f64()
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::Context;
-use crate::checks::device_topics::{BUSY_ENTRIES_A_SECOND, suggestion};
+use crate::checks::device_topics::{BUSY_CHANGES_A_SECOND, suggestion};
 use crate::queries::{self, Query};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -62,17 +62,18 @@ struct Count {
     found: Option<Unspread>,
 }
 
-/// The index of the meta group's log at each look since one search ago. A fleet may write in bursts, which one sample would miss.
+/// The changes in the meta group at each look since one search ago. A fleet may write in bursts, which one sample would miss.
 #[derive(Default)]
-struct Indexes(VecDeque<(Instant, u64)>);
+struct Totals(VecDeque<(Instant, u64)>);
 
-impl Indexes {
-    /// Returns the entries a second.
-    fn rate(&mut self, index: u64, now: Instant) -> f64 {
-        self.0.retain(|(at, _)| now - *at <= SEARCH_EVERY);
-        let (since, first) = self.0.front().copied().unwrap_or((now, index));
-        self.0.push_back((now, index));
-        index.saturating_sub(first) as f64 / (now - since).max(LOOK_EVERY).as_secs_f64()
+impl Totals {
+    /// Returns the changes a second.
+    fn rate(&mut self, total: u64, now: Instant) -> f64 {
+        self.0
+            .retain(|(at, before)| now - *at <= SEARCH_EVERY && *before <= total);
+        let (since, first) = self.0.front().copied().unwrap_or((now, total));
+        self.0.push_back((now, total));
+        total.saturating_sub(first) as f64 / (now - since).max(LOOK_EVERY).as_secs_f64()
     }
 }
 
@@ -100,7 +101,7 @@ impl Query for Report {
 /// Runs until the runtime stops.
 pub(crate) async fn keep_looking(shared: &Shared) {
     let (mut search, mut reported, mut reported_at) = (None, Vec::new(), Instant::now());
-    let (mut count, mut indexes) = (None, Indexes::default());
+    let (mut count, mut totals) = (None, Totals::default());
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let (cluster, mut items) = (shared.cluster(), Vec::new());
@@ -108,7 +109,7 @@ pub(crate) async fn keep_looking(shared: &Shared) {
             && cluster.feature_level() >= FeatureLevel::ADDED_LANES
         {
             items = queues(shared);
-            let rate = indexes.rate(cluster.meta_load().index, Instant::now());
+            let rate = totals.rate(cluster.meta_load().changes, Instant::now());
             search = search_patterns(shared, search, rate).await;
             items.extend(search.as_ref().and_then(|one| one.found.clone()));
             count = count_clients(shared, count).await;
@@ -191,7 +192,8 @@ fn uneven_clients(counts: &[(String, u64)]) -> Option<Unspread> {
     let names = Vec::from_iter(few.map(|(name, _)| name.as_str())).join(", ");
     (mean >= CLIENTS_MIN && !names.is_empty()).then(|| Unspread {
         what: format!(
-            "clients stay where they have connected, and less than half of the mean are at {names}"
+            "clients stay where they have connected, and less than half of the mean are at {names}. Their load balancer must \
+             know every node"
         ),
         command: "flotte ctl rebalance".into(),
     })
@@ -202,7 +204,7 @@ fn uneven_clients(counts: &[(String, u64)]) -> Option<Unspread> {
 async fn search_patterns(shared: &Shared, last: Option<Search>, rate: f64) -> Option<Search> {
     let (cluster, status) = (shared.cluster(), shared.cluster().status());
     leads(&status).then_some(())?;
-    let (load, is_busy) = (cluster.meta_load(), rate >= BUSY_ENTRIES_A_SECOND);
+    let (load, is_busy) = (cluster.meta_load(), rate >= BUSY_CHANGES_A_SECOND);
     let patterns = cluster.device_topics().topics().patterns().len();
     let (shape, items) = ((status.nodes.len(), patterns), load.retained + load.routes);
     let is_current = |one: &Search| {
@@ -236,16 +238,16 @@ mod tests {
             let names = ["a", "b", "c", "d"].map(String::from);
             uneven_clients(&Vec::from_iter(names.into_iter().zip(counts))).map(|one| one.what)
         };
-        assert!(named([60, 50, 0, 5]).is_some_and(|what| what.ends_with("at c, d")));
+        assert!(named([60, 50, 0, 5]).is_some_and(|what| what.contains("at c, d.")));
         assert_eq!(named([60, 50, 40, 30]), None);
         assert_eq!(named([30, 0, 0, 0]), None);
     }
 
     #[test]
     fn bursts_count_by_their_average() {
-        let (mut indexes, start) = (Indexes::default(), Instant::now());
+        let (mut totals, start) = (Totals::default(), Instant::now());
         for second in (0..1_500).step_by(2) {
-            let rate = indexes.rate(second / 16 * 1_600, start + Duration::from_secs(second));
+            let rate = totals.rate(second / 16 * 1_600, start + Duration::from_secs(second));
             assert!(second < 16 || (50.0..110.0).contains(&rate), "{second}");
         }
     }

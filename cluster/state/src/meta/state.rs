@@ -74,6 +74,8 @@ pub struct MetaState {
     pub(super) refused: BTreeSet<NodeId>,
     /// `Member.ended_index` of the members whose removal this process has applied. Snapshots omit it, so apply must not use it.
     pub(super) removed_ends: BTreeMap<NodeId, u64>,
+    /// The retained messages and routes that this process has set or removed. Snapshots omit it, so apply must not use it.
+    pub changes: u64,
     pub(super) placement: BTreeMap<GroupId, ReplicaSet>,
     pub(super) routes: Routes,
     pub(super) ended_queues: EndedQueues,
@@ -205,6 +207,10 @@ impl MetaState {
                 | C::Leaving(_)
                 | C::Reshape(_)
         );
+        self.changes += u64::from(matches!(
+            command,
+            C::Retain(_) | C::SetRoute(_) | C::SetGroupRoute(_)
+        ));
         match command {
             C::Found(found) => self.found(found)?,
             C::Up(up) => self.come_up(from, up, effects),
