@@ -26,7 +26,9 @@ pub struct OwnUsers {
     /// They stay different.
     pub kept: Names,
     pub replaced: Names,
-    /// The users that the backup lacks. They stay.
+    /// The users from an earlier restore that the backup lacks.
+    pub disabled: Names,
+    /// The other users that the backup lacks. They stay.
     pub extra: Names,
 }
 

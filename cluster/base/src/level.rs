@@ -139,6 +139,9 @@ impl FeatureLevel {
     /// Users and roles may have rules for client ids. An older node would deny their clients everything.
     pub const CONNECT_RULES: FeatureLevel = FeatureLevel(11);
 
+    /// A restore marks its users and roles, and replaces those that still have that mark.
+    pub const RESTORED_USERS: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -38,7 +38,7 @@ impl Cluster {
     pub async fn change_users(&self, change: Change) -> Result<UsersReply, Refused> {
         let command = Command::ChangeUsers(ChangeUsers {
             change: Some(change),
-            only_new: false,
+            ..ChangeUsers::default()
         });
         let reply = self.commit_everywhere(command).await?;
         UsersReply::decode(reply).map_err(|_| Refused::NotServing)

@@ -3,8 +3,8 @@
 use crate::check::ROLES_MAX;
 use crate::packed::PackedUser;
 use crate::{
-    Change, ChangeUsers, Outcome, RoleChange, RoleRecord, UserChange, UserRecord, Users,
-    UsersReply, role_memory, user_memory,
+    Change, ChangeUsers, Outcome, RoleRecord, UserChange, UserRecord, Users, UsersReply,
+    role_memory, user_memory,
 };
 
 /// Above this number, changed users are not reported by name.
@@ -48,14 +48,28 @@ impl Users {
         changed: &mut Changed,
     ) -> UsersReply {
         let room = memory_max.saturating_sub(self.memory);
-        match command.change {
+        let ChangeUsers {
+            change,
+            only_new,
+            restored_ms,
+        } = command;
+        let stays = |known_ms: u64| only_new && !yields(known_ms, restored_ms);
+        match change {
             Some(Change::SetUsers(mut changes)) => {
-                if command.only_new {
-                    changes
-                        .users
-                        .retain(|user| self.users.get(user.name.as_bytes()).is_none());
-                }
-                self.set_users(changes.users, index, room, changed)
+                changes.users.retain(|user| {
+                    !only_new
+                        || !self
+                            .user(&user.name)
+                            .is_some_and(|known| stays(known.restored_ms))
+                });
+                let users = changes.users.into_iter().map(|change| {
+                    let former = self.user(&change.name);
+                    UserRecord {
+                        restored_ms,
+                        ..merged(former, change, index)
+                    }
+                });
+                self.set_users(users.collect(), room, changed)
             }
             Some(Change::RemoveUser(name)) => {
                 let Some((former, ())) = self.users.remove(name.as_bytes()) else {
@@ -65,10 +79,22 @@ impl Users {
                 changed.add(Changed::Users(vec![name]));
                 reply(Outcome::Done)
             }
-            Some(Change::SetRole(role)) if command.only_new && self.role(&role.name).is_some() => {
+            Some(Change::SetRole(role))
+                if self
+                    .role(&role.name)
+                    .is_some_and(|known| stays(known.restored_ms)) =>
+            {
                 reply(Outcome::Done)
             }
-            Some(Change::SetRole(role)) => self.set_role(role, room, changed),
+            Some(Change::SetRole(role)) => {
+                let rules = role.rules.or_else(|| Some(self.role(&role.name)?.rules));
+                let role = RoleRecord {
+                    name: role.name,
+                    rules: rules.unwrap_or_default(),
+                    restored_ms,
+                };
+                self.set_role(role, room, changed)
+            }
             Some(Change::RemoveRole(name)) => reply(self.remove_role(&name)),
             None => reply(Outcome::NotFound),
         }
@@ -76,28 +102,25 @@ impl Users {
 
     fn set_users(
         &mut self,
-        changes: Vec<UserChange>,
-        index: u64,
+        users: Vec<UserRecord>,
         mut room: u64,
         changed: &mut Changed,
     ) -> UsersReply {
-        let (mut users, mut created) = (Vec::with_capacity(changes.len()), 0);
-        for change in changes {
-            let former = self.user(&change.name);
+        let mut created = 0;
+        for user in &users {
+            let former = self.user(&user.name);
             room = room.saturating_add(former.as_ref().map_or(0, user_memory));
             created += u64::from(former.is_none());
-            let user = merged(former, change, index);
-            if let Some(name) = self.unknown_role(&user).cloned() {
+            if let Some(name) = self.unknown_role(user).cloned() {
                 let role = Some(RoleRecord {
                     name,
-                    rules: String::new(),
+                    ..RoleRecord::default()
                 });
                 return UsersReply {
                     role,
                     ..reply(Outcome::UnknownRole)
                 };
             }
-            users.push(user);
         }
         if users.iter().map(user_memory).sum::<u64>() > room {
             return reply(Outcome::Full);
@@ -116,20 +139,16 @@ impl Users {
         }
     }
 
-    fn set_role(&mut self, change: RoleChange, room: u64, changed: &mut Changed) -> UsersReply {
-        let former = self.role(&change.name);
-        let rules = change
-            .rules
-            .or_else(|| Some(former.as_ref()?.rules.clone()));
-        let role = RoleRecord {
-            name: change.name,
-            rules: rules.unwrap_or_default(),
-        };
+    fn set_role(&mut self, role: RoleRecord, room: u64, changed: &mut Changed) -> UsersReply {
+        let former = self.role(&role.name);
         let growth = role_memory(&role).saturating_sub(former.as_ref().map_or(0, role_memory));
         if growth > room || former.is_none() && self.roles.len() >= ROLES_MAX {
             return reply(Outcome::Full);
         }
-        if former.as_ref().is_some_and(|former| *former != role) {
+        if former
+            .as_ref()
+            .is_some_and(|former| former.rules != role.rules)
+        {
             *changed = Changed::All;
         }
         self.insert_role(&role);
@@ -153,6 +172,11 @@ impl Users {
     }
 }
 
+/// Tells whether a restore of the backup from `backup_ms` may replace a user or role with this `restored_ms`.
+pub fn yields(restored_ms: u64, backup_ms: u64) -> bool {
+    (1..=backup_ms).contains(&restored_ms)
+}
+
 fn merged(former: Option<UserRecord>, change: UserChange, index: u64) -> UserRecord {
     let former = former.unwrap_or_else(|| UserRecord {
         created_ms: change.created_ms,
@@ -171,6 +195,7 @@ fn merged(former: Option<UserRecord>, change: UserChange, index: u64) -> UserRec
         } else {
             former.epoch
         },
+        restored_ms: 0,
     }
 }
 

@@ -18,7 +18,7 @@ pub use flotte_proto::{
     ChangeUsers, RoleChange, RoleNames, RoleRecord, UserChange, UserChanges, UserRecord, UsersReply,
 };
 
-pub use changes::Changed;
+pub use changes::{Changed, yields};
 use packed::PackedUser;
 
 /// The memory of a user or role besides its texts. Apply depends on it, so a change needs a feature level.
@@ -37,6 +37,7 @@ struct Role {
     rules: Arc<str>,
     /// How many users have the role.
     users: u64,
+    restored_ms: u64,
 }
 
 /// A user and its roles at one moment.
@@ -181,8 +182,14 @@ impl Users {
             .get(role.name.as_str())
             .map_or(0, |former| former.users);
         let rules = role.rules.as_str().into();
-        self.roles
-            .insert(role.name.as_str().into(), Role { rules, users });
+        self.roles.insert(
+            role.name.as_str().into(),
+            Role {
+                rules,
+                users,
+                restored_ms: role.restored_ms,
+            },
+        );
     }
 }
 
@@ -201,5 +208,6 @@ fn role_record((name, role): (&Arc<str>, &Role)) -> RoleRecord {
     RoleRecord {
         name: name.to_string(),
         rules: role.rules.to_string(),
+        restored_ms: role.restored_ms,
     }
 }

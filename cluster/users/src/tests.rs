@@ -19,6 +19,7 @@ impl Rig {
         let command = ChangeUsers {
             change: Some(change),
             only_new: self.only_new,
+            restored_ms: 0,
         };
         let memory_max = self.memory_max.unwrap_or(u64::MAX);
         self.users

@@ -119,12 +119,10 @@ impl Restorer {
                 // No pattern is declared during a restore, so this replica now learns all of them.
                 let (index, _) = self.attempt.step(GroupId::META, RestoreStep::Look).await?;
                 self.node.meta_applied(index).await;
-                let is_second = ![0, backup].contains(&self.survey.meta.backup);
                 let own_users = users::restore(
                     &self.node,
                     &self.attempt.incarnation,
                     Reader::new(&file, &AtomicU64::new(0)),
-                    is_second,
                 )
                 .await?;
                 let loader = Loader {

@@ -1,13 +1,13 @@
 //! Users and roles in a backup. They follow its head. A restore adds those that the cluster lacks, and reports those that differ.
-//! It replaces only what an earlier restore has brought from another backup, and it enables no user that is disabled.
+//! It replaces only what came from an older backup and has not changed since. It enables no user that is disabled.
 
 use flotte_cluster_backup::{Error, OwnUsers};
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_users::check::{BATCH_USERS_MAX, ROLES_MAX};
 use flotte_cluster_users::{
-    Change, ChangeUsers, Outcome, RoleChange, RoleNames, UserChange, UserChanges, UserRecord,
-    Users, UsersReply, role_memory, user_memory,
+    Change, ChangeUsers, Outcome, RoleChange, RoleNames, RoleRecord, UserChange, UserChanges,
+    UserRecord, Users, UsersReply, role_memory, user_memory, yields,
 };
 use flotte_proto::backup_record::Record;
 use flotte_proto::meta_command::Command;
@@ -17,13 +17,21 @@ use super::steps::committed;
 use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::Node;
 
-const BATCH_BYTES_MAX: u64 = 256 << 10;
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn records(users: Users) -> impl Iterator<Item = Record> {
-    let roles = Vec::from_iter(users.roles("").map(Record::Role));
-    roles
-        .into_iter()
-        .chain(users.into_records().map(Record::User))
+    let roles = Vec::from_iter(users.roles("").map(|role| {
+        Record::Role(RoleRecord {
+            restored_ms: 0,
+            ..role
+        })
+    }));
+    roles.into_iter().chain(users.into_records().map(|user| {
+        Record::User(UserRecord {
+            restored_ms: 0,
+            ..user
+        })
+    }))
 }
 
 /// Checks that the users and roles of a backup fit beside those of the cluster, and that it knows the sinks that follow them.
@@ -67,66 +75,60 @@ pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<
     ))
 }
 
-/// `is_second` says that the last restore of this cluster was that of another backup.
 pub(super) async fn restore(
     node: &Node,
     incarnation: &Incarnation,
     mut reader: Reader<'_>,
-    mut is_second: bool,
 ) -> Result<OwnUsers, Error> {
     let own = node.meta.read().users().clone();
-    let (mut report, mut batch, mut bytes) = (OwnUsers::default(), UserChanges::default(), 0);
+    let mut report = OwnUsers::default();
+    let mut batch = Batch {
+        node,
+        incarnation,
+        backup_ms: 0,
+        users: Vec::new(),
+        bytes: 0,
+    };
     // The users of both come sorted by name.
     let mut unseen = own.clone().into_records().peekable();
     while let Some(record) = reader.next().await? {
         match record {
-            // The cluster is newer than its own backup.
-            Record::Head(head) => is_second &= head.cluster_id != node.identity.cluster_id(),
+            Record::Head(head) => batch.backup_ms = head.time_ms,
             Record::Role(role) => {
                 match own.role(&role.name) {
-                    None => {}
-                    Some(known) if known == role => continue,
-                    Some(_) if is_second => report.replaced.add("role", &role.name),
-                    Some(_) => {
-                        report.kept.add("role", &role.name);
-                        continue;
+                    Some(known) if known.rules == role.rules => {}
+                    Some(known) if yields(known.restored_ms, batch.backup_ms) => {
+                        report.replaced.add("role", &role.name)
                     }
+                    Some(_) => report.kept.add("role", &role.name),
+                    None => {}
                 }
                 let role = RoleChange {
                     name: role.name,
                     rules: Some(role.rules),
                 };
-                add(node, incarnation, Change::SetRole(role), is_second).await?;
+                batch.commit(Change::SetRole(role)).await?;
             }
             Record::User(user) => {
                 while let Some(other) = unseen.next_if(|other| other.name < user.name) {
-                    report.extra.add("user", &other.name);
+                    batch
+                        .push(change_of_absent(other, batch.backup_ms, &mut report))
+                        .await?;
                 }
                 let known = unseen.next_if(|other| other.name == user.name);
-                bytes += user_memory(&user);
                 batch
-                    .users
-                    .extend(change_of(user, known, is_second, &mut report));
+                    .push(change_of(user, known, batch.backup_ms, &mut report))
+                    .await?;
             }
             _ => break,
         }
-        if batch.users.len() == BATCH_USERS_MAX
-            || bytes >= BATCH_BYTES_MAX && !batch.users.is_empty()
-        {
-            add(
-                node,
-                incarnation,
-                Change::SetUsers(std::mem::take(&mut batch)),
-                is_second,
-            )
+    }
+    for other in unseen {
+        batch
+            .push(change_of_absent(other, batch.backup_ms, &mut report))
             .await?;
-            bytes = 0;
-        }
     }
-    unseen.for_each(|other| report.extra.add("user", &other.name));
-    if !batch.users.is_empty() {
-        add(node, incarnation, Change::SetUsers(batch), is_second).await?;
-    }
+    batch.flush().await?;
     Ok(report)
 }
 
@@ -134,22 +136,22 @@ pub(super) async fn restore(
 fn change_of(
     user: UserRecord,
     known: Option<UserRecord>,
-    is_second: bool,
+    backup_ms: u64,
     report: &mut OwnUsers,
 ) -> Option<UserChange> {
     if let Some(known) = known {
         let is_equal =
             (&known.hash, &known.roles, &known.rules) == (&user.hash, &user.roles, &user.rules);
-        // Only a restore gives a user the time of creation that it has in another cluster.
-        let yields = is_second && known.created_ms == user.created_ms;
         let is_behind = !is_equal || user.disabled && !known.disabled;
-        if is_behind && !yields || known.disabled && !user.disabled {
+        let is_replaceable = yields(known.restored_ms, backup_ms);
+        if is_behind && !is_replaceable || known.disabled && !user.disabled {
             report.kept.add("user", &user.name);
         }
-        if !(is_behind && yields) {
-            return None;
+        // An equal user gets the time of this backup, too.
+        is_replaceable.then_some(())?;
+        if is_behind {
+            report.replaced.add("user", &user.name);
         }
-        report.replaced.add("user", &user.name);
     }
     Some(UserChange {
         name: user.name,
@@ -161,27 +163,74 @@ fn change_of(
     })
 }
 
-async fn add(
-    node: &Node,
-    incarnation: &Incarnation,
-    change: Change,
-    may_replace: bool,
-) -> Result<(), Error> {
-    if node.disk.is_full_for(GroupId::META) {
-        return Err(Error::DiskFull);
+/// Disables a user that came from an older backup, and that this backup lacks. It may have been removed between the backups.
+fn change_of_absent(
+    known: UserRecord,
+    backup_ms: u64,
+    report: &mut OwnUsers,
+) -> Option<UserChange> {
+    if !yields(known.restored_ms, backup_ms) || known.disabled {
+        report.extra.add("user", &known.name);
+        return None;
     }
-    flotte_cluster_users::check::command(&change).map_err(Error::Users)?;
-    let command = Command::ChangeUsers(ChangeUsers {
-        change: Some(change),
-        only_new: !may_replace,
-    });
-    let (_, reply) =
-        committed::<UsersReply>(GroupId::META, incarnation.proposers.meta(command)).await?;
-    match reply.outcome() {
-        Outcome::Done => Ok(()),
-        Outcome::Full => Err(Error::Users(
-            "the cluster has no room for more users".into(),
-        )),
-        _ => Err(Error::Users("a user has a role that does not exist".into())),
+    report.disabled.add("user", &known.name);
+    Some(UserChange {
+        name: known.name,
+        disabled: Some(true),
+        ..UserChange::default()
+    })
+}
+
+/// The changes of users that wait for one command.
+struct Batch<'a> {
+    node: &'a Node,
+    incarnation: &'a Incarnation,
+    backup_ms: u64,
+    users: Vec<UserChange>,
+    bytes: usize,
+}
+
+impl Batch<'_> {
+    async fn push(&mut self, change: Option<UserChange>) -> Result<(), Error> {
+        self.bytes += change.as_ref().map_or(0, prost::Message::encoded_len);
+        self.users.extend(change);
+        if self.users.len() == BATCH_USERS_MAX || self.bytes >= BATCH_BYTES_MAX {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        let users = std::mem::take(&mut self.users);
+        self.bytes = 0;
+        if users.is_empty() {
+            return Ok(());
+        }
+        self.commit(Change::SetUsers(UserChanges { users })).await
+    }
+
+    async fn commit(&self, change: Change) -> Result<(), Error> {
+        let Self {
+            node, incarnation, ..
+        } = self;
+        let is_marking = node.meta.read().feature_level() >= FeatureLevel::RESTORED_USERS;
+        if node.disk.is_full_for(GroupId::META) {
+            return Err(Error::DiskFull);
+        }
+        flotte_cluster_users::check::command(&change).map_err(Error::Users)?;
+        let command = Command::ChangeUsers(ChangeUsers {
+            change: Some(change),
+            only_new: true,
+            restored_ms: if is_marking { self.backup_ms } else { 0 },
+        });
+        let (_, reply) =
+            committed::<UsersReply>(GroupId::META, incarnation.proposers.meta(command)).await?;
+        match reply.outcome() {
+            Outcome::Done => Ok(()),
+            Outcome::Full => Err(Error::Users(
+                "the cluster has no room for more users".into(),
+            )),
+            _ => Err(Error::Users("a user has a role that does not exist".into())),
+        }
     }
 }

@@ -151,7 +151,7 @@ fn an_import_takes_the_role_of_superusers_away() {
 #[test]
 fn a_second_restore_replaces_the_users_of_the_first() {
     let old = start();
-    let [robbed, fired, gone] = [(); 3].map(|()| Device::unlimited(&old));
+    let [robbed, fired, gone, rotated] = [(); 4].map(|()| Device::unlimited(&old));
     let monday = backup(&old);
     let renewed = set(
         &old,
@@ -164,6 +164,11 @@ fn a_second_restore_replaces_the_users_of_the_first() {
 
     let new = &start();
     assert!(restore(new, &monday)["user_notes"].is_null());
+    set(
+        new,
+        "users",
+        json!({ "name": rotated.name, "generate_secret": true }),
+    );
     let notes = restore(new, &friday)["user_notes"].to_string();
     assert!(
         notes.contains("has replaced: 2") && notes.contains(&gone.name),
@@ -177,7 +182,20 @@ fn a_second_restore_replaces_the_users_of_the_first() {
             code(new, renewed).await,
         ];
         assert_eq!(codes, [BAD, BAD, OK]);
+        assert_eq!(
+            [
+                code(new, gone.login()).await,
+                code(new, rotated.login()).await
+            ],
+            [BAD, BAD]
+        );
     });
+    assert!(
+        restore(new, &monday)["user_notes"]
+            .to_string()
+            .contains("stay as")
+    );
+    block_on(async { assert_eq!(code(new, robbed.login()).await, BAD) });
     // A cluster is newer than its own backup.
     let notes = restore(&old, &monday)["user_notes"].to_string();
     assert!(notes.contains("stay as the cluster had them: 2"), "{notes}");

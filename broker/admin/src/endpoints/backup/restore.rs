@@ -177,6 +177,10 @@ fn user_notes(own: OwnUsers) -> Vec<String> {
             own.replaced,
             "users and roles from an earlier restore that this backup has replaced",
         ),
+        (
+            own.disabled,
+            "users from an earlier restore that this backup lacks, and that are now disabled",
+        ),
         (own.extra, "users that the backup lacks, and that stay"),
     ];
     let found = all.into_iter().filter(|(names, _)| names.count > 0);

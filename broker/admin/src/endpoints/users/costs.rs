@@ -160,7 +160,7 @@ impl Harm {
         let mut after = before.clone();
         let command = ChangeUsers {
             change: Some(change),
-            only_new: false,
+            ..ChangeUsers::default()
         };
         after.apply(command, 0, u64::MAX, &mut Changed::default());
         let (mut before, mut after) = (Accounts::new(before), Accounts::new(after));
