@@ -81,7 +81,7 @@ pub struct Share {
     pub bytes: u64,
     /// The age of the oldest message. `None` if the queue is empty, or if not `durable`.
     pub oldest_s: Option<u64>,
-    /// Messages that the full queue has dropped or refused. 0 unless `durable`.
+    /// Messages that the full queue has dropped or refused, or that no member was allowed to receive. 0 unless `durable`.
     #[serde(default)]
     pub dropped: u64,
     /// The time until the queue is full at its present growth. 0 if it has just overflowed, and `None` if it does not grow.
@@ -124,7 +124,7 @@ pub struct Lane {
     pub bytes: u64,
     /// The age of the oldest message.
     pub oldest_s: Option<u64>,
-    /// Messages that the full lane has dropped or refused.
+    /// Messages that the full lane has dropped or refused, or that no member was allowed to receive.
     pub dropped: u64,
 }
 

@@ -114,7 +114,13 @@ pub(super) fn users() -> Subject {
             id: "setUsers",
             summary: "Create or change many users",
             handler: uploaded(users::set_batch),
-            access: Access::Operator(Audit::Summary, Cost::Free),
+            access: Access::Operator(
+                Audit::Summary,
+                Cost::Has {
+                    what: "Queued messages that new rights deny are dropped",
+                    command: "users import",
+                },
+            ),
             schema: |it| {
                 it.body::<UserBatch>()
                     .ok::<UserBatchResult>()

@@ -78,6 +78,45 @@ fn a_typo_in_a_role_is_named_before_and_counted_after() {
 }
 
 #[test]
+fn the_cost_of_a_role_covers_shared_queues_and_sleeping_devices() {
+    let node = &start();
+    block_on(async {
+        set(
+            node,
+            "roles",
+            json!({ "name": "worker", "rules": allow("jobs") }),
+        );
+        let device = Device::add(node, json!({ "roles": ["worker"] }));
+        let mut client = device.join(node, durable(Version::V5, "w")).await;
+        client.subscribe("$share/g/jobs", 1).await;
+        client.leave().await;
+        until_offline(node, "w").await;
+        publish_numbers(&mut backend(node).await, "jobs", 0..50).await;
+        let rules = json!([{ "action": "connect", "clients": ["%u"] }, allow("jbos")[0]]);
+        let costs = set(
+            node,
+            "access-costs",
+            json!({ "role": { "name": "worker", "rules": rules } }),
+        )
+        .to_string();
+        assert!(
+            costs.contains("up to 50 that wait")
+                && costs.contains("refuse the client ids of 1 client"),
+            "{costs}"
+        );
+
+        let _worker = {
+            let rules = json!([{ "effect": "deny", "topics": ["jobs"] }, allow("#")[0]]);
+            set(node, "roles", json!({ "name": "worker", "rules": rules }));
+            device.join(node, durable(Version::V5, "w")).await
+        };
+        wait_for("the count", || {
+            get(node, "shares")["items"][0]["dropped"] == 50
+        });
+    });
+}
+
+#[test]
 fn a_taken_client_id_is_reported_and_a_role_can_prevent_it() {
     let node = &start();
     block_on(async {
@@ -141,10 +180,11 @@ fn an_import_takes_the_role_of_superusers_away() {
     let table = file("user_id,is_superuser\nann,false\nbob,false\n");
     let (said, _) = run(node, &format!("users import {table}"));
     assert!(said.contains("keep their roles (1 of them"), "{said}");
-    run(
+    let (said, _) = run(
         node,
         &format!("users import {table} --superuser-role admin"),
     );
+    assert!(said.contains("\"ann\" loses admin"), "{said}");
     assert_eq!(get(node, "users/ann")["roles"], json!(["device"]));
 }
 

@@ -133,7 +133,7 @@ fn of_queue(group: GroupId, queue: ShareQueue, age_ms: u64) -> Share {
         waiting: queue.waiting,
         bytes: queue.bytes,
         oldest_s,
-        dropped: queue.overflowed,
+        dropped: queue.overflowed + queue.denied,
     });
     Share {
         filter: queue.share,
@@ -143,7 +143,7 @@ fn of_queue(group: GroupId, queue: ShareQueue, age_ms: u64) -> Share {
         waiting: queue.waiting,
         bytes: queue.bytes,
         oldest_s,
-        dropped: queue.overflowed,
+        dropped: queue.overflowed + queue.denied,
         full_in_s: None,
         durable: true,
         lanes: lane.into_iter().collect(),

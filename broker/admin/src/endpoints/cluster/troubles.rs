@@ -38,7 +38,7 @@ const DROPS: [(&str, &str); 4] = [
     ),
     (
         DropReason::Denied.label(),
-        "the rules do not let their subscribers receive them: `flotte ctl sessions` shows who drops them, and `flotte ctl why` the \
+        "the rules do not let their subscribers receive them: `flotte ctl sessions` and `flotte ctl shares` count them, and `flotte ctl why` names the \
          rule; mend that rule, or the subscription",
     ),
 ];

@@ -1,5 +1,5 @@
 //! Tells what a change of rights would cost, and changes nothing. Each node applies the change to a copy of the users. It then
-//! compares the rights of its own clients, and of the offline sessions with messages in the groups that it leads.
+//! compares the rights of its own clients, and of the offline sessions in the groups that it leads.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::stored_rules;
 use crate::context::Context;
 use crate::endpoints::changes::invalid;
-use crate::endpoints::clients::stored_queues;
+use crate::endpoints::clients::{shares, stored_queues};
 use crate::erased;
 use crate::queries::{self, Query};
 
@@ -33,6 +33,8 @@ use crate::queries::{self, Query};
 const LOOK_MAX: Duration = Duration::from_secs(2);
 /// The queues of this many connected durable clients of a node are read from their groups.
 const DURABLE_MAX: usize = 200;
+/// The queues of this many shared subscriptions are read.
+const SHARES_MAX: usize = 20;
 
 pub(crate) async fn costs(
     State(context): State<Context>,
@@ -62,6 +64,11 @@ pub(crate) async fn costs(
             .map(|(_, messages)| messages)
             .sum::<u64>();
         all.add(harm);
+    }
+    for filter in all.shares.iter().take(SHARES_MAX) {
+        all.messages += shares::queue_of(shared, filter)
+            .await
+            .map_or(0, |share| share.messages);
     }
     let unknown = answers
         .missing
@@ -122,6 +129,8 @@ pub(crate) struct Harm {
     messages: u64,
     /// The ids of connected `readers` whose groups hold their queues.
     durable: Vec<String>,
+    /// The shared subscriptions of the `readers`.
+    shares: BTreeSet<String>,
     /// The clients that could not connect again.
     shut_out: Clients,
     /// The login methods that may accept the name of a removed user.
@@ -183,13 +192,17 @@ impl Harm {
                 continue;
             };
             harm.note_login(&rights);
-            let lost = session
-                .subscriptions()
-                .lock()
-                .iter()
-                .find_map(|(one, options)| rights.lost(&one.filter, options.qos));
-            let Some(example) = lost else { continue };
-            harm.readers.add(1, Some(example));
+            let subscriptions = session.subscriptions().lock();
+            let is_hit = harm.note_reader(
+                &rights,
+                subscriptions
+                    .iter()
+                    .map(|(one, options)| (one.clone(), options.qos)),
+            );
+            drop(subscriptions);
+            if !is_hit {
+                continue;
+            }
             if !session.is_durable() {
                 harm.messages += session.output().lock().counts().0 as u64;
             } else if harm.durable.len() < DURABLE_MAX {
@@ -206,26 +219,44 @@ impl Harm {
                 return ControlFlow::Break(());
             }
             let messages = stored.queue().map_or(0, |queue| queue.messages);
-            let id = ClientId::try_from(stored.id())
-                .ok()
-                .filter(|_| messages > 0);
+            let id = ClientId::try_from(stored.id()).ok();
             let who = id.map(|id| Subject::new(stored.user().map(Into::into), id, None));
             if let Some(rights) = who.and_then(|who| judge(&who)) {
                 harm.note_login(&rights);
-                let lost = |(text, options): (&str, u8)| {
-                    rights.lost(
-                        &SubscriptionFilter::try_from(text).ok()?.filter,
+                let parsed = |(text, options): (&str, u8)| {
+                    Some((
+                        SubscriptionFilter::try_from(text).ok()?,
                         qos_from(u32::from(options & 3))?,
-                    )
+                    ))
                 };
-                if let Some(example) = stored.filters().find_map(lost) {
-                    harm.readers.add(1, Some(example));
+                if harm.note_reader(&rights, stored.filters().filter_map(parsed)) {
                     harm.messages += messages;
                 }
             }
             ControlFlow::Continue(())
         });
         harm
+    }
+
+    /// Tells whether the client would get less from one of its subscriptions.
+    fn note_reader(
+        &mut self,
+        rights: &Rights<'_>,
+        filters: impl Iterator<Item = (SubscriptionFilter, QoS)>,
+    ) -> bool {
+        let mut example = None;
+        for (one, _) in filters.filter(|(one, qos)| rights.loses(&one.filter, *qos)) {
+            let text = one.to_string();
+            example.get_or_insert_with(|| {
+                format!("{} with {:?}", rights.client(), cut(&text, NAME_CHARS_MAX))
+            });
+            if one.share.is_some() && self.shares.len() <= SHARES_MAX {
+                self.shares.insert(text);
+            }
+        }
+        let is_hit = example.is_some();
+        self.readers.add(is_hit.into(), example);
+        is_hit
     }
 
     fn note_login(&mut self, rights: &Rights<'_>) {
@@ -240,6 +271,8 @@ impl Harm {
             .add(more.shut_out.count, more.shut_out.example);
         self.messages += more.messages;
         self.methods.extend(more.methods);
+        self.shares.extend(more.shares);
+        self.is_partial |= self.shares.len() > SHARES_MAX;
         self.is_partial |= more.is_partial;
     }
 
@@ -250,7 +283,7 @@ impl Harm {
                 0 => String::new(),
                 count => format!(", and so are up to {count} that wait now"),
             };
-            all.push(format!("the new rules deny topics of the subscriptions of {readers}: such messages are dropped{waiting}"));
+            all.push(format!("the new rules deny topics of the subscriptions of {readers}: such messages are dropped{waiting}, unless another member of a shared subscription may take them"));
         }
         all.extend(self.shut_out.named().map(|clients| {
             format!("the new rules refuse the client ids of {clients} at the next connect")
@@ -297,8 +330,8 @@ impl Rights<'_> {
         format!("{:?}", cut(self.before.client.as_str(), NAME_CHARS_MAX))
     }
 
-    /// Names the client and the filter, if that subscription would get less.
-    fn lost(&self, filter: &TopicFilter, qos: QoS) -> Option<String> {
+    /// Tells whether a subscription would get less.
+    fn loses(&self, filter: &TopicFilter, qos: QoS) -> bool {
         let reach = |who| {
             let is_whole = self.rules.granted(who, filter, qos) == Some(Granted::Whole);
             let exceptions = self.rules.exceptions(who, filter, qos).len();
@@ -310,12 +343,6 @@ impl Rights<'_> {
                 usize::MAX - exceptions,
             )
         };
-        (reach(&self.after) < reach(&self.before)).then(|| {
-            format!(
-                "{} with {:?}",
-                self.client(),
-                cut(filter.as_str(), NAME_CHARS_MAX)
-            )
-        })
+        reach(&self.after) < reach(&self.before)
     }
 }

@@ -17,6 +17,7 @@ use flotte_text::text_file;
 use serde_json::{Value, json};
 
 use super::{CHANGE_MAX, bad_file};
+use crate::ctl::costs::{Consent, Costs};
 use crate::ctl::http::{Api, CtlError};
 use crate::ctl::{PAGE, pretty, write};
 
@@ -40,6 +41,8 @@ pub(in crate::ctl) struct ImportArguments {
     /// The role for the rows of EMQX that have `is_superuser`. A user whose row says false loses it.
     #[arg(long, value_name = "ROLE")]
     superuser_role: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -60,6 +63,8 @@ pub(in crate::ctl) struct GenerateArguments {
     /// Also replace the passwords and secrets of users that exist.
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl ImportArguments {
@@ -75,6 +80,7 @@ impl ImportArguments {
         };
         let mut rows = read(api, &self.file, &options, &self.role)?;
         demote(api, &mut rows, options.superuser_role.as_deref())?;
+        self.consent.check(lost_roles(api, &rows))?;
         send(api, json, rows, "run the command again")
     }
 }
@@ -105,6 +111,7 @@ impl GenerateArguments {
             );
             return Err(bad_row(&self.names, row, &why));
         }
+        self.consent.check(lost_roles(api, &rows))?;
         // The file comes first, so no user gets a secret that nobody knows.
         save_secrets(&self.secrets, &mut rows).map_err(|error| bad_file(&self.secrets, error))?;
         send(
@@ -188,15 +195,33 @@ fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(
             .remove(&row.name)
             .filter(|roles| roles.iter().any(|held| held == role))
         {
-            note(format_args!(
-                "{:?} is no superuser, and loses the role {role}",
-                row.name
-            ));
             roles.retain(|held| held != role);
             row.roles = Some(roles);
         }
     }
     Ok(())
+}
+
+/// The roles of a row replace those of its user.
+fn lost_roles(api: &Api, rows: &[Row]) -> Costs {
+    let names = rows
+        .iter()
+        .filter(|row| row.roles.is_some())
+        .map(|row| row.name.as_str());
+    let holders = stored(api, names.collect(), |user| !user.roles.is_empty())?;
+    let mut losers = rows.iter().filter_map(|row| {
+        let (before, after) = (holders.get(&row.name)?, row.roles.as_ref()?);
+        Some((&row.name, before.iter().find(|role| !after.contains(role))?))
+    });
+    let cost = |(name, role), count: usize| {
+        format!(
+            "users lose roles ({count} of them; {name:?} loses {role}): queued messages that they may no longer receive are dropped"
+        )
+    };
+    let first = losers.next();
+    Ok(Vec::from_iter(
+        first.map(|first| cost(first, 1 + losers.count())),
+    ))
 }
 
 fn bad_row(path: &Path, row: &Row, why: &str) -> CtlError {

@@ -147,7 +147,7 @@ impl FrozenSession {
         use group_record::Record as R;
         match &mut self.head {
             R::Session(head) => (head.overflowed, head.denied, head.expires_from_ms) = (0, 0, 0),
-            R::Queue(head) => (head.overflowed, head.expires_from_ms) = (0, 0),
+            R::Queue(head) => (head.overflowed, head.denied, head.expires_from_ms) = (0, 0, 0),
             _ => {}
         }
         let mut hash = digest.chain(0, &whole(self.head));

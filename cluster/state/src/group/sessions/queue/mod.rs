@@ -332,12 +332,16 @@ impl Queue {
             } else {
                 copy.stage = Stage::Done;
                 self.undone -= 1;
-                self.denied = self.denied.saturating_add((fate == Fate::Denied).into());
-                counts.settle(fate);
+                self.count_fate(fate, counts);
             }
             self.release(message.as_deref(), counts);
         }
         self.pop_settled();
+    }
+
+    fn count_fate(&mut self, fate: Fate, counts: &mut Counts) {
+        self.denied = self.denied.saturating_add((fate == Fate::Denied).into());
+        counts.settle(fate);
     }
 
     fn pop_settled(&mut self) {

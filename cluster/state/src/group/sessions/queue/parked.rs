@@ -232,7 +232,7 @@ impl Queue {
     pub fn drop_parked(&mut self, place: usize, fate: Option<Fate>, counts: &mut Counts) {
         for _ in 0..self.remove_parked(place, counts) {
             match fate {
-                Some(fate) => counts.settle(fate),
+                Some(fate) => self.count_fate(fate, counts),
                 None => self.count_overflow(counts),
             }
         }

@@ -74,7 +74,7 @@ impl Shares {
             .with_counts(record.overflowed, record.behind_kept);
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
-        share.new_waiting = record.new_waiting;
+        (share.new_waiting, share.queue.denied) = (record.new_waiting, record.denied);
         for one in record.rights {
             share.rights.insert(one.hash, &one.read_rights);
         }
@@ -150,6 +150,7 @@ impl Share {
             sent_end: self.queue.sent_end(),
             expires_from_ms: self.queue.expires_from_ms(),
             overflowed: self.queue.overflowed(),
+            denied: self.queue.denied,
             behind_kept: self.queue.behind_kept,
             version: self.version,
             turn: self.turn as u32,

@@ -20,6 +20,8 @@ pub struct ShareQueue {
     pub bytes: u64,
     /// Messages that the full queue has dropped.
     pub overflowed: u64,
+    /// Messages that no member was allowed to receive.
+    pub denied: u64,
     pub is_nearly_full: bool,
     /// The state time at which the oldest message arrived.
     pub oldest_ms: Option<u64>,
@@ -48,6 +50,7 @@ impl Share {
                 + self.returned.waiting().len() as u64,
             bytes: self.queue.bytes(),
             overflowed: self.queue.overflowed(),
+            denied: self.queue.denied.into(),
             is_nearly_full: is_nearly_full(&self.queue, &self.own_limits()),
             oldest_ms: self.queue.oldest_ms(),
             lane: self.lane,
