@@ -90,6 +90,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::sinks::dead::Skip,
         crate::endpoints::sinks::stand_in::StandIn,
         crate::endpoints::sinks::state::FindLanes,
+        crate::endpoints::sinks::state::QueueReport,
         crate::endpoints::users::EnforceUsers,
         crate::endpoints::users::costs::Foresee,
         crate::endpoints::why::Inquiry,

@@ -129,6 +129,12 @@ impl Admin {
             &context.vitals.samples,
         ));
         let watching = shutdown.run_until_cancelled(backlogs::keep_watching(&context));
+        let telling = shutdown.run_until_cancelled(async {
+            loop {
+                tokio::time::sleep(context::lasting::LOOK_EVERY).await;
+                endpoints::sinks::state::report_queues(&context.shared).await;
+            }
+        });
         let warning =
             shutdown.run_until_cancelled(context.vitals.near_limits.watch(&context.shared));
         tokio::join!(
@@ -137,6 +143,7 @@ impl Admin {
             sampling,
             watching,
             warning,
+            telling,
             shutdown.run_until_cancelled(context::unspread::keep_looking(&context.shared)),
             shutdown.run_until_cancelled(context::lasting::keep_looking(&context)),
             shutdown.run_until_cancelled(upkeep)

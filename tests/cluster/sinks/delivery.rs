@@ -191,7 +191,7 @@ fn refused_messages_become_dead_letters_and_can_be_sent_again() {
     assert_eq!(hook.get(&node, "")["dead"], 0);
 
     sinks(&node, &["pause", &hook.name]);
-    assert_eq!(kinds(), ["sink_behind"]);
+    assert!(kinds().is_empty(), "a short pause is no problem");
     block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..200).await });
     let (said, code) =
         crate::common::ctl(node.admin(), &["sinks", "remove", &hook.name, "--if-safe"]);

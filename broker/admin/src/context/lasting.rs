@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use flotte_api::troubles::ProblemDetail;
 use flotte_cluster::handle::Status;
 use flotte_cluster::problem::{Kind, Problem};
 use flotte_core::session::wall_ms;
@@ -16,7 +17,8 @@ use crate::checks::machine::SYNC_SLOW_MS;
 use crate::checks::survival::Losses;
 use crate::erased;
 
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(15);
+const HEARD_FOR: Duration = Duration::from_secs(20);
 const SYNCS_OF_MS: u64 = 5 * 60_000;
 const JOURNAL_BYTES_FREE: u64 = 256 << 20;
 const PRESENCE_LAG_MS_MAX: u64 = 30_000;
@@ -24,25 +26,45 @@ const PRESENCE_LAG_MS_MAX: u64 = 30_000;
 /// A state that the last look has found, and the minutes after which it is a problem.
 type Found = (Problem, u64);
 
-/// What the last look has found, each with the time from which it is a problem.
 #[derive(Default)]
-pub(crate) struct Lasting(Mutex<Vec<(Problem, Instant)>>);
+pub(crate) struct Lasting {
+    /// What the last look has found, each with the time from which it is a problem.
+    found: Mutex<Vec<(Problem, Instant)>>,
+    /// What other nodes have found, and when they said so. They repeat it at each look.
+    heard: Mutex<Vec<(ProblemDetail, Instant)>>,
+}
 
 impl Lasting {
+    pub(crate) fn hear(&self, problems: Vec<ProblemDetail>) {
+        let mut heard = self.heard.lock();
+        heard.retain(|(known, at)| {
+            at.elapsed() < HEARD_FOR && !problems.iter().any(|one| one.is_same(known))
+        });
+        heard.extend(problems.into_iter().map(|one| (one, Instant::now())));
+    }
+
+    pub(crate) fn heard(&self) -> Vec<ProblemDetail> {
+        let heard = self.heard.lock();
+        let current = heard.iter().filter(|(_, at)| at.elapsed() < HEARD_FOR);
+        current.map(|(problem, _)| problem.clone()).collect()
+    }
+
     pub(crate) fn problems(&self) -> Vec<Problem> {
         self.due(Instant::now())
     }
 
     fn due(&self, now: Instant) -> Vec<Problem> {
-        let all = self.0.lock();
+        let all = self.found.lock();
         let due = all.iter().filter(|(_, from)| *from <= now);
         due.map(|(problem, _)| problem.clone()).collect()
     }
 
     fn handle_look(&self, found: Vec<Found>, now: Instant) {
-        let mut known = self.0.lock();
+        let mut known = self.found.lock();
         let dated = found.into_iter().map(|(problem, minutes)| {
-            let before = known.iter().find(|(one, _)| one.kind == problem.kind);
+            let before = known
+                .iter()
+                .find(|(one, _)| (one.kind, &one.about) == (problem.kind, &problem.about));
             let from = before.map_or(now + Duration::from_secs(60 * minutes), |(_, from)| *from);
             (problem, from)
         });
@@ -67,6 +89,18 @@ fn look(context: &Context) -> Vec<Found> {
     let (shared, vitals) = (&context.shared, &context.vitals);
     let status = shared.cluster().status();
     let mut found = weaknesses(&status);
+    for sink in shared
+        .cluster()
+        .sinks()
+        .iter()
+        .filter(|sink| sink.record.paused)
+    {
+        let name = &sink.record.name;
+        let text = format!(
+            "the sink {name} is paused, so its messages wait until its queue is full: run `flotte ctl sinks resume {name}`"
+        );
+        found.push((Kind::SinkBehind.says_of(name, text), 5));
+    }
     let mut note = |kind: Kind, minutes, text: &str| found.push((kind.says(text), minutes));
     if !vitals.unspread.all().is_empty() {
         note(

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flotte_api::sinks::{self as api, SinkQueue, SinkSettings, SinkState};
+use flotte_api::troubles::ProblemDetail;
 use flotte_cluster::problem::{Kind, Problem};
 use flotte_cluster::sinks::Sink;
 use flotte_core::state::Shared;
@@ -142,6 +143,34 @@ pub(crate) fn problems(context: &Context) -> Vec<Problem> {
     problems
 }
 
+/// Tells all nodes about the queues of sinks, because only their replicas can see them. The leader of the dead letters speaks for them,
+/// and each leader of a lane for the delay.
+pub(crate) async fn report_queues(shared: &Shared) {
+    let cluster = shared.cluster();
+    let mut found = Vec::new();
+    for sink in cluster.sinks() {
+        let leads = |id| cluster.sink_lane(id).is_ok_and(|lane| lane.is_led());
+        found.extend(delay(shared, &sink).filter(|_| sink.lanes().iter().any(leads)));
+        found.extend(dead_letters(shared, &sink).filter(|_| leads(sink.dead_lane())));
+    }
+    if !found.is_empty() && cluster.has_more_nodes_than_replicas() {
+        let report = QueueReport(found.into_iter().map(Into::into).collect());
+        queries::ask_all_within(shared, &report, ANSWER_WITHIN).await;
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct QueueReport(Vec<ProblemDetail>);
+
+impl queries::Query for QueueReport {
+    const NAME: &'static str = "sink_problems";
+    type Answer = ();
+
+    async fn answer(self, context: Context) {
+        context.vitals.lasting.hear(self.0);
+    }
+}
+
 fn outage(context: &Context, sink: &Sink) -> Option<Problem> {
     // Backticks are formatting in a sentence, and the error may quote a client.
     let (name, plain) = (&sink.record.name, |why: String| why.replace('`', "'"));
@@ -162,18 +191,11 @@ fn delay(shared: &Shared, sink: &Sink) -> Option<Problem> {
     let name = &sink.record.name;
     let lanes = sink.lanes().iter().filter(|id| *id != sink.dead_lane());
     let mut views = lanes.filter_map(|id| shared.cluster().sink_lane(id).ok()?.view());
-    let text = if sink.record.paused {
-        format!(
-            "the sink {name} is paused, so its messages wait until its queue is full: run `flotte ctl sinks resume {name}`"
-        )
-    } else if views.any(|view| view.lag_ms > LAG_MS_MAX) {
-        format!(
-            "the sink {name} is more than five minutes behind: check its target, and see `flotte ctl sinks`"
-        )
-    } else {
-        return None;
-    };
-    Some(Kind::SinkBehind.says_of(name, text))
+    let text = format!(
+        "the sink {name} is more than five minutes behind: check its target, and see `flotte ctl sinks`"
+    );
+    let is_behind = !sink.record.paused && views.any(|view| view.lag_ms > LAG_MS_MAX);
+    is_behind.then(|| Kind::SinkBehind.says_of(name, text))
 }
 
 fn dead_letters(shared: &Shared, sink: &Sink) -> Option<Problem> {
