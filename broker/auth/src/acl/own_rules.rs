@@ -239,6 +239,39 @@ mod tests {
     }
 
     #[test]
+    fn a_change_that_counts_as_safe_takes_no_topic_away() {
+        let rules = Rules::new(Vec::new(), Effect::Deny, Wide::Narrowed);
+        let all = ["allow", "deny"].map(|effect| {
+            ["x/#", "x/a", "x/b", "+/a"].map(|topic| json!({"effect": effect, "topics": [topic]}))
+        });
+        let all = all.as_flattened();
+        let pairs = all
+            .iter()
+            .flat_map(|one| all.iter().map(move |other| json!([one, other])));
+        let subjects = Vec::from_iter(pairs.map(|list| {
+            let mut who = Subject::new(None, "c".try_into().unwrap(), None);
+            who.own_rules = Some(OwnRules::parse(&list, Refusal::Token).unwrap());
+            who
+        }));
+        let (filter, qos) = ("x/#".try_into().unwrap(), QoS::AtLeastOnce);
+        for before in &subjects {
+            assert!(rules.keeps_topics(before, before, &filter, qos));
+            for after in subjects
+                .iter()
+                .filter(|after| rules.keeps_topics(before, after, &filter, qos))
+            {
+                for topic in ["x/a", "x/b", "x/c"].map(|text| text.try_into().unwrap()) {
+                    assert!(
+                        rules.may_receive(after, &topic, qos)
+                            || !rules.may_receive(before, &topic, qos),
+                        "{before:?} {after:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
     fn own_rules_come_before_the_file_and_the_default_never_adds_to_them() {
         let file = "[[rule]]\neffect = 'deny'\ntopics = ['a']\n[[rule]]\neffect = 'allow'\ntopics = ['b', 'c']\n";
         let rules = Rules::new(flotte::parse(file).unwrap(), Effect::Allow, Wide::Refused);

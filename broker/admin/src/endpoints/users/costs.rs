@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 use flotte_api::users::{AccessChange, AccessCosts};
-use flotte_auth::acl::{Granted, Rules, Subject};
+use flotte_auth::acl::{Rules, Subject};
 use flotte_auth::users::Accounts;
 use flotte_cluster::users::{
     Change, ChangeUsers, Changed, RoleChange, RoleNames, UserChange, UserChanges, Users, check,
@@ -42,16 +42,14 @@ pub(crate) async fn costs(
 ) -> Result<Json<AccessCosts>, Response> {
     let shared = &context.shared;
     let change = change_of(&asked).map_err(|why| invalid(&why))?;
-    let is_stored = shared.cluster().read_users(|users| match &change {
+    let may_matter = shared.cluster().read_users(|users| match &change {
         Change::SetRole(role) => users.role(&role.name).is_some(),
-        Change::SetUsers(changes) => changes
-            .users
-            .iter()
-            .any(|user| users.user(&user.name).is_some()),
+        // Another method may know the name.
+        Change::SetUsers(_) => true,
         Change::RemoveUser(name) => users.user(name).is_some(),
         Change::RemoveRole(_) => false,
     });
-    if !is_stored {
+    if !may_matter {
         return Ok(Json(AccessCosts { costs: Vec::new() }));
     }
     let answers = queries::ask_all(shared, &Foresee(asked)).await;
@@ -165,6 +163,10 @@ impl Harm {
         else {
             return harm;
         };
+        let only = match &change {
+            Change::SetUsers(changes) => changes.users.first().map(|user| user.name.clone()),
+            _ => None,
+        };
         let before = cluster.read_users(Users::clone);
         let mut after = before.clone();
         let command = ChangeUsers {
@@ -174,7 +176,10 @@ impl Harm {
         after.apply(command, 0, u64::MAX, &mut Changed::default());
         let (mut before, mut after) = (Accounts::new(before), Accounts::new(after));
         let mut judge = |who: &Subject| {
-            let name = who.username.as_deref()?;
+            let name = who
+                .username
+                .as_deref()
+                .filter(|name| only.as_ref().is_none_or(|only| only == name))?;
             let (before, after) = (before.of(name), after.of(name));
             (before != after).then(|| Rights {
                 rules: &rules,
@@ -283,7 +288,7 @@ impl Harm {
                 0 => String::new(),
                 count => format!(", and so are up to {count} that wait now"),
             };
-            all.push(format!("the new rules deny topics of the subscriptions of {readers}: such messages are dropped{waiting}, unless another member of a shared subscription may take them"));
+            all.push(format!("the new rules may deny topics of the subscriptions of {readers}: such messages are dropped{waiting}, unless another member of a shared subscription may take them"));
         }
         all.extend(self.shut_out.named().map(|clients| {
             format!("the new rules refuse the client ids of {clients} at the next connect")
@@ -330,19 +335,10 @@ impl Rights<'_> {
         format!("{:?}", cut(self.before.client.as_str(), NAME_CHARS_MAX))
     }
 
-    /// Tells whether a subscription would get less.
+    /// Tells whether a subscription may get less.
     fn loses(&self, filter: &TopicFilter, qos: QoS) -> bool {
-        let reach = |who| {
-            let is_whole = self.rules.granted(who, filter, qos) == Some(Granted::Whole);
-            let exceptions = self.rules.exceptions(who, filter, qos).len();
-            // Each is better than the next: all topics, all but some, only some, none.
-            (
-                is_whole,
-                self.rules.granted(who, filter, qos).is_some(),
-                self.rules.grant_of(who, filter, qos).is_some(),
-                usize::MAX - exceptions,
-            )
-        };
-        reach(&self.after) < reach(&self.before)
+        !self
+            .rules
+            .keeps_topics(&self.before, &self.after, filter, qos)
     }
 }

@@ -3,7 +3,8 @@
 use flotte_mqtt::QoS;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 
-use super::{Effect, Refusal, Relation, Rules, Subject};
+use super::super::pattern::Pattern;
+use super::{Effect, Granted, Refusal, Relation, Rules, Subject};
 
 impl Rules {
     /// Why a CONNECT was denied.
@@ -43,6 +44,67 @@ impl Rules {
             })
             .map(|(rule, _)| rule.refusal.clone())
             .collect()
+    }
+
+    /// Tells whether a subscription surely gets all that it got `before`. That holds if the filters that decide about it have only lost
+    /// denying ones and gained allowing ones, in the same order.
+    pub fn keeps_topics(
+        &self,
+        before: &Subject,
+        after: &Subject,
+        filter: &TopicFilter,
+        qos: QoS,
+    ) -> bool {
+        let granted = |who| self.granted(who, filter, qos);
+        if granted(after) == Some(Granted::Whole) || self.grant_of(before, filter, qos).is_none() {
+            return true;
+        }
+        let (old, new) = (
+            self.deciding(before, filter, qos),
+            self.deciding(after, filter, qos),
+        );
+        let (mut old, mut new) = (old.as_slice(), new.as_slice());
+        loop {
+            match (old, new) {
+                ([], _) => return true,
+                ([one, rest @ ..], [other, others @ ..]) if one == other => {
+                    (old, new) = (rest, others)
+                }
+                ([(Effect::Deny, _), rest @ ..], _) => old = rest,
+                (_, [(Effect::Allow, _), others @ ..]) => new = others,
+                _ => return false,
+            }
+        }
+    }
+
+    /// The filters of the rules that touch a subscription, in their order. The last one covers it, and is `None`.
+    fn deciding<'a>(
+        &'a self,
+        who: &'a Subject,
+        filter: &TopicFilter,
+        qos: QoS,
+    ) -> Vec<(Effect, Option<&'a Pattern>)> {
+        let (filter, mut all) = (self.judged_filter(filter), Vec::new());
+        for rule in self.of_subscriptions(who, qos) {
+            if rule.relation(&filter, who) == Relation::Covers {
+                all.push((rule.effect, None));
+                return all;
+            }
+            let touches = |pattern: &&Pattern| {
+                pattern
+                    .filled(who, rule.effect)
+                    .is_some_and(|filled| filled.relation(&filter) != Relation::Apart)
+            };
+            all.extend(
+                rule.topics
+                    .iter()
+                    .flatten()
+                    .filter(touches)
+                    .map(|pattern| (rule.effect, Some(pattern))),
+            );
+        }
+        all.push((self.default_for(who), None));
+        all
     }
 
     /// The first rule that lets a subscription deliver anything. With Mosquitto's format, one that delivers nothing is granted too.

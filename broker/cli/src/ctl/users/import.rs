@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{CHANGE_MAX, bad_file};
 use crate::ctl::costs::{Consent, Costs};
-use crate::ctl::http::{Api, CtlError};
+use crate::ctl::http::{Api, CtlError, path_segment};
 use crate::ctl::{PAGE, pretty, write};
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -190,6 +190,10 @@ fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(
         }
         return Ok(());
     };
+    if !holders.is_empty() {
+        // With a mistyped name, nobody would lose the role.
+        api.get::<Value>(&format!("/roles/{}", path_segment(role)), &[])?;
+    }
     for row in rows {
         if let Some(mut roles) = holders
             .remove(&row.name)
