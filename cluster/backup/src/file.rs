@@ -14,8 +14,10 @@ use prost::Message;
 
 use super::check;
 
-/// The highest format version. It adds bans, roles, users and sinks, which an older reader must not ignore.
+/// This format version adds bans, roles, users and sinks, which an older reader must not ignore.
 const FORMAT: u32 = 2;
+/// This one adds rules for client ids. An older node would deny their clients everything. The number is their feature level.
+const FORMAT_OF_CONNECT_RULES: u32 = 11;
 const MAGIC: &[u8] = b"flotte backup\n";
 /// Records are far smaller. A record of this size still fits into a log entry.
 const RECORD_BYTES_MAX: usize = 4 << 20;
@@ -34,7 +36,7 @@ pub enum FileError {
     Foreign,
     /// A newer version wrote the file.
     #[error(
-        "the backup has format version {0}, and this version reads up to {FORMAT}: use a newer version of Flotte"
+        "the backup has format version {0}, and this version reads 1, {FORMAT} and {FORMAT_OF_CONNECT_RULES}: use a newer version of Flotte"
     )]
     Newer(u32),
     /// The end marker is missing.
@@ -63,8 +65,17 @@ pub struct Encoder {
 impl Encoder {
     /// Begins a file that will hold this many bans, roles, users and sinks. Without any, it has format version 1, which all releases read.
     pub fn new(newer_records: usize) -> Self {
+        Self::of_format(if newer_records == 0 { 1 } else { FORMAT })
+    }
+
+    /// Begins a file in which a user or role has a rule for client ids.
+    pub fn with_connect_rules() -> Self {
+        Self::of_format(FORMAT_OF_CONNECT_RULES)
+    }
+
+    fn of_format(format: u32) -> Self {
         let (mut sum, mut out) = (Hasher::new(), BytesMut::from(MAGIC));
-        out.put_u32_le(if newer_records == 0 { 1 } else { FORMAT });
+        out.put_u32_le(format);
         sum.update(&out);
         Self { sum, out }
     }
@@ -155,7 +166,7 @@ impl Decoder {
         match self.input.get(MAGIC.len()..end).map(|mut n| n.get_u32_le()) {
             None => Ok(false),
             Some(0) => Err(FileError::Foreign),
-            Some(format @ ..=FORMAT) => {
+            Some(format @ (..=FORMAT | FORMAT_OF_CONNECT_RULES)) => {
                 self.format = format;
                 self.consume(end);
                 self.next = Next::Head;

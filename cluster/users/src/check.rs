@@ -90,3 +90,9 @@ fn rules(text: &str) -> Checked {
     }
     Ok(())
 }
+
+/// Tells whether stored rules have one for client ids, which needs feature level 11. They are compact JSON, in which the quotation
+/// marks of a filter are escaped.
+pub fn has_connect_rule(rules: &str) -> bool {
+    rules.contains(r#""action":"connect""#)
+}

@@ -50,7 +50,7 @@ impl OwnRules {
     }
 
     /// Reads the rules that the cluster stores. If this version cannot read them, they deny everything.
-    pub fn stored(text: &str, place: impl Fn(usize) -> Refusal) -> Self {
+    pub(crate) fn stored(text: &str, place: impl Fn(usize) -> Refusal) -> Self {
         if text.is_empty() {
             return Self::default();
         }
@@ -65,10 +65,6 @@ impl OwnRules {
         let mut rules = self.rules.iter();
         let decides = rules.find(|rule| rule.decides_publish(who, topic, qos, retain));
         decides.is_some_and(|rule| rule.effect == Effect::Allow)
-    }
-
-    pub fn has_connect_rule(&self) -> bool {
-        self.rules.iter().any(|rule| rule.action == Action::Connect)
     }
 
     pub(super) fn as_slice(&self) -> &[Rule] {

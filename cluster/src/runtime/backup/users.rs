@@ -4,7 +4,7 @@
 use flotte_cluster_backup::{Error, OwnUsers};
 use flotte_cluster_base::id::GroupId;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_users::check::{BATCH_USERS_MAX, ROLES_MAX};
+use flotte_cluster_users::check::{BATCH_USERS_MAX, ROLES_MAX, has_connect_rule};
 use flotte_cluster_users::{
     Change, ChangeUsers, Outcome, RoleChange, RoleNames, RoleRecord, UserChange, UserChanges,
     UserRecord, Users, UsersReply, role_memory, user_memory, yields,
@@ -34,11 +34,36 @@ pub(super) fn records(users: Users) -> impl Iterator<Item = Record> {
     }))
 }
 
+pub(super) async fn have_connect_rules(users: &Users) -> bool {
+    for (at, record) in records(users.clone()).enumerate() {
+        if needs_connect_rules(&record) {
+            return true;
+        }
+        // There may be millions of users.
+        if at % BATCH_USERS_MAX == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    false
+}
+
+fn needs_connect_rules(record: &Record) -> bool {
+    matches!(record, Record::Role(RoleRecord { rules, .. }) | Record::User(UserRecord { rules, .. }) if has_connect_rule(rules))
+}
+
 /// Checks that the users and roles of a backup fit beside those of the cluster, and that it knows the sinks that follow them.
 pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<(), Error> {
     let own = node.meta.read().users().clone();
     let (mut memory, mut roles) = (own.memory(), own.role_count());
     while let Some(record) = reader.next().await? {
+        if needs_connect_rules(&record)
+            && node.meta.read().feature_level() < FeatureLevel::CONNECT_RULES
+        {
+            let level = FeatureLevel::CONNECT_RULES;
+            return Err(Error::Users(format!(
+                "their `connect` rules need feature level {level}: upgrade all nodes first"
+            )));
+        }
         match record {
             Record::Role(role) if own.role(&role.name).is_none() => {
                 memory += role_memory(&role);

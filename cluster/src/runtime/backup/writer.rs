@@ -65,7 +65,11 @@ pub async fn write_backup(
     let (users, others, retained) = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let mut encoder = Encoder::new(users.role_count() + users.user_count() + others.len());
+        let mut encoder = if super::users::have_connect_rules(&users).await {
+            Encoder::with_connect_rules()
+        } else {
+            Encoder::new(users.role_count() + users.user_count() + others.len())
+        };
         let retained = retained.into_iter().flat_map(retained_records);
         let of_meta = Box::new(
             super::users::records(users)

@@ -133,6 +133,12 @@ fn a_taken_client_id_is_reported_and_a_role_can_prevent_it() {
             50
         );
 
+        let checked = run(
+            node,
+            &format!("--json restore --check {}", backup(node).display()),
+        )
+        .0;
+        assert!(checked.contains("\"format\": 11"), "{checked}");
         let free = Device::unlimited(node);
         drop(free.join(node, connect(&owner.name)).await);
         let line = format!(

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use flotte_auth::acl::{OwnRules, Refusal};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::users::{Change, Outcome, UsersReply, check};
 use flotte_core::state::Shared;
@@ -92,11 +91,7 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
 }
 
 fn has_connect_rule(change: &Change) -> bool {
-    let has = |rules: &Option<String>| {
-        rules
-            .as_ref()
-            .is_some_and(|text| OwnRules::stored(text, Refusal::User).has_connect_rule())
-    };
+    let has = |rules: &Option<String>| rules.as_deref().is_some_and(check::has_connect_rule);
     match change {
         Change::SetUsers(changes) => changes.users.iter().any(|user| has(&user.rules)),
         Change::SetRole(role) => has(&role.rules),
