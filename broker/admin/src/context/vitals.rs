@@ -1,6 +1,7 @@
 //! What the admin API keeps about this process, beside the state of the broker.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use flotte_cluster::handle::Cluster;
 use flotte_core::session::wall_ms;
@@ -19,6 +20,8 @@ use crate::checks::measurements::Measurements;
 pub struct Vitals {
     /// When the process started, in ms since 1970.
     pub(crate) started_ms: u64,
+    /// When the users or roles last changed, in ms since 1970.
+    pub(crate) users_changed_ms: AtomicU64,
     pub(crate) samples: Samples,
     pub(crate) outlook: Outlook,
     pub(crate) incidents: Incidents,
@@ -40,6 +43,7 @@ impl Vitals {
         let uptime_ms = cluster.status().uptime.as_millis() as u64;
         Arc::new(Self {
             started_ms: wall_ms().saturating_sub(uptime_ms),
+            users_changed_ms: AtomicU64::new(0),
             samples: Samples::default(),
             outlook: Outlook::default(),
             incidents: Incidents::default(),

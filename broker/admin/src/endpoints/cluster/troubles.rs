@@ -1,6 +1,9 @@
 //! The one list of a node's problems, for `ctl status`, `/status` and `/overview`. Each sentence says what is the matter and what
 //! to do. The list is polled, so nothing here visits sessions or waits for the disk or the network.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
 use flotte_api::nodes::Sample;
 use flotte_api::troubles::ProblemDetail;
 use flotte_cluster::backup;
@@ -19,6 +22,10 @@ use crate::context::samples::{INTERVAL_MS, LINK_FULL};
 pub(crate) const LAG_MS_MAX: u64 = 300_000;
 /// How long a drop is reported.
 const DROPS_FOR_S: u64 = 30;
+/// How long it is a recent problem, as for its alert.
+const RECENT_DROPS_FOR_S: u64 = 300;
+/// For this long after a change of users or roles, a denied message is a problem. Otherwise the rules may be meant to filter.
+const CHANGE_IS_FRESH_MS: u64 = 60_000;
 
 /// The drops that nobody has asked for, each with its cause and remedy. The other reasons follow from the protocol.
 const DROPS: [(&str, &str); 4] = [
@@ -64,6 +71,21 @@ pub(crate) fn all(context: &Context, status: &Status) -> Vec<ProblemDetail> {
 /// What is over, but has happened lately.
 pub(crate) fn recent(context: &Context, status: &Status) -> Vec<ProblemDetail> {
     let mut problems = context.vitals.incidents.problems(Tense::Past);
+    let samples = context
+        .vitals
+        .samples
+        .after(wall_ms().saturating_sub(RECENT_DROPS_FOR_S * 1_000));
+    let reasons = samples
+        .iter()
+        .flat_map(|sample| sample.dropped_per_s.keys().map(String::as_str));
+    let reasons =
+        BTreeSet::from_iter(reasons.filter(|reason| *reason != DropReason::SessionEnd.label()));
+    if !reasons.is_empty() && present_drops(context).is_empty() {
+        let reasons = Vec::from_iter(reasons).join(", ");
+        problems.push(Kind::MessagesDropped.says(format!(
+            "this node has dropped messages in the last five minutes ({reasons}): find their clients with `flotte ctl top --sort drops`"
+        )));
+    }
     problems.extend(incidents::restarts(&status.starts_ms, wall_ms()));
     details(problems)
 }
@@ -110,11 +132,27 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<Problem> {
     }
     let limits = context.vitals.near_limits.problems(shared, status);
     problems.extend(limits.into_iter().map(of(Kind::LimitNear)));
-    let since_ms = wall_ms().saturating_sub(DROPS_FOR_S * 1_000);
-    problems.extend(drops(&context.vitals.samples.after(since_ms)).map(of(Kind::MessagesDropped)));
+    problems.extend(present_drops(context));
     problems.extend(context.vitals.incidents.problems(Tense::Present));
     problems.extend(context.vitals.lasting.problems());
     problems
+}
+
+fn present_drops(context: &Context) -> Vec<Problem> {
+    let (vitals, now_ms) = (&context.vitals, wall_ms());
+    let mut samples = vitals
+        .samples
+        .after(now_ms.saturating_sub(DROPS_FOR_S * 1_000));
+    let fresh_until_ms = vitals.users_changed_ms.load(Ordering::Relaxed) + CHANGE_IS_FRESH_MS;
+    for sample in samples
+        .iter_mut()
+        .filter(|sample| sample.at_ms > fresh_until_ms)
+    {
+        sample.dropped_per_s.remove(DropReason::Denied.label());
+    }
+    drops(&samples)
+        .map(|text| Kind::MessagesDropped.says(text))
+        .collect()
 }
 
 fn drops(samples: &[Sample]) -> impl Iterator<Item = String> {
@@ -129,8 +167,6 @@ fn drops(samples: &[Sample]) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     /// The rows of the table of kinds in the manual: the kind, and its alerts.

@@ -1,11 +1,13 @@
 //! Commits a change of users or roles, and waits until every node obeys it.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::users::{Change, Outcome, UsersReply, check};
+use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +31,10 @@ impl Query for EnforceUsers {
     type Answer = bool;
 
     async fn answer(self, context: Context) -> bool {
+        context
+            .vitals
+            .users_changed_ms
+            .store(wall_ms(), Ordering::Relaxed);
         let enforced = flotte_core::users::enforced(&context.shared);
         tokio::time::timeout(ANSWER_WITHIN, enforced).await.is_ok()
     }
