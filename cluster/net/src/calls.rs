@@ -1,8 +1,6 @@
 //! Calls in flight on one outbound control stream. Each call waits for the response with the same call number.
 
 use std::collections::HashMap;
-use std::error::Error;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -27,22 +25,11 @@ const BULK_BYTES_MAX: usize = 512 << 10;
 
 /// How a stream has ended, with the reason for the log.
 pub(super) enum Ended {
-    /// The peer was silent.
+    /// A ping of this node got no answer.
     TimedOut(String),
     Broke(String),
     /// This node connects again on purpose.
     Replaced,
-}
-
-/// Tells whether a ping of HTTP/2 has timed out, or the socket.
-fn is_timeout(error: &(dyn Error + 'static)) -> bool {
-    let of_socket = error
-        .downcast_ref::<h2::Error>()
-        .and_then(h2::Error::get_io)
-        .or(error.downcast_ref());
-    of_socket.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
-        || error.downcast_ref().is_some_and(hyper::Error::is_timeout)
-        || error.source().is_some_and(is_timeout)
 }
 
 /// A call in flight.
@@ -180,7 +167,6 @@ impl Session {
                     self.pieces.store(inbox.pieces, Ordering::Relaxed);
                 }
                 Ok(None) => return Ended::Broke("the peer ended the stream".to_owned()),
-                Err(status) if is_timeout(&status) => return Ended::TimedOut(chain(&status)),
                 Err(status) => return Ended::Broke(chain(&status)),
             }
         }

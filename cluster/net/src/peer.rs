@@ -403,9 +403,10 @@ impl Peer {
             };
         };
         let heard_at = *session.heard_at.lock();
+        let was_silent = heard_at.elapsed() >= shared.config.keep_alive_timeout;
         *self.last_end.lock() = Some(StreamEnd {
             heard_at,
-            was_silent: heard_at.elapsed() >= shared.config.keep_alive_timeout,
+            was_silent,
         });
         self.set_state(shared, State::Down);
         let incarnation = session.peer.incarnation;
@@ -415,7 +416,9 @@ impl Peer {
             Ended::TimedOut(why) => (heard_at, why),
             Ended::Broke(why) => {
                 shared.handler.stream_broke(self.id, incarnation);
-                (Instant::now(), why)
+                // A ping of HTTP/2 that times out looks like a closed socket. A call without an answer tells them apart.
+                let is_frozen = was_silent && session.is_asked();
+                (if is_frozen { heard_at } else { Instant::now() }, why)
             }
         };
         *self.lost.lock() = Some((incarnation, at));
