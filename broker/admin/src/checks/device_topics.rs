@@ -10,7 +10,7 @@ use super::judgement::Judgement;
 use crate::erased;
 
 /// With fewer retained messages and routes, nothing is suggested.
-const ITEMS_MIN: usize = 1_000;
+pub(crate) const ITEMS_MIN: usize = 1_000;
 const LARGE_ITEMS: usize = 100_000;
 const LARGE_BYTES: u64 = 64 << 20;
 pub(crate) const BUSY_CHANGES_A_SECOND: f64 = 25.0;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::Context;
-use crate::checks::device_topics::{BUSY_CHANGES_A_SECOND, suggestion};
+use crate::checks::device_topics::{BUSY_CHANGES_A_SECOND, ITEMS_MIN, suggestion};
 use crate::queries::{self, Query};
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -140,12 +140,12 @@ fn queues(shared: &Shared) -> Vec<Unspread> {
     let named = named.take(QUEUES_MAX).map(|(text, growing)| {
         let outlook = match growing {
             Growing::Automatic if is_automatic => {
-                ". It gets them after `shared.lanes_after_s`, unless `shared.no_lanes` names it. Lanes keep the order of each \
-                 publisher, but none between publishers"
+                ". It gets them after `shared.lanes_after_s`, unless `shared.no_lanes` names it. Lanes keep no order \
+                 between publishers"
             }
             Growing::Unwanted => {
-                ". It does not get them by itself, because a member takes few jobs at a time. If one queue suits it better, name it \
-                 in `shared.no_lanes`"
+                ". It does not get them by itself, because a member takes few jobs at a time. Lanes would make such members \
+                 get jobs out of order. If one queue suits them better, name it in `shared.no_lanes`"
             }
             _ => "",
         };
@@ -208,7 +208,9 @@ async fn search_patterns(shared: &Shared, last: Option<Search>, rate: f64) -> Op
     let patterns = cluster.device_topics().topics().patterns().len();
     let (shape, items) = ((status.nodes.len(), patterns), load.retained + load.routes);
     let is_current = |one: &Search| {
-        let has_grown = items > 2 * one.items || is_busy && !one.was_busy;
+        let has_grown = items > 2 * one.items
+            || one.items < ITEMS_MIN && items >= ITEMS_MIN
+            || is_busy && !one.was_busy;
         one.shape == shape && !has_grown && one.at.elapsed() < SEARCH_EVERY
     };
     if last.as_ref().is_some_and(is_current) {

@@ -38,6 +38,8 @@ pub enum HookError {
     Unreachable { address: String, why: String },
     #[error("{0}")]
     Failed(String),
+    #[error("there is no pod {0}")]
+    UnknownPod(String),
     /// Another try would not help.
     #[error("{0}")]
     Refused(String),
@@ -138,6 +140,11 @@ impl ApiServer {
             .with_sub_protocol(EXEC_PROTOCOL);
         let stream = self.connect(limit).map_err(|why| self.unreachable(why))?;
         let (mut socket, _) = tungstenite::client(request, stream).map_err(|why| match why {
+            HandshakeError::Failure(tungstenite::Error::Http(answer))
+                if answer.status() == StatusCode::NOT_FOUND =>
+            {
+                HookError::UnknownPod(pod.into())
+            }
             HandshakeError::Failure(tungstenite::Error::Http(answer)) => {
                 let body = answer.body().as_deref().unwrap_or_default();
                 failed(&refusal(answer.status(), body))

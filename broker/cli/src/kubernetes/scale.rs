@@ -14,6 +14,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The chart gives this annotation to a set that has an autoscaler.
 const AUTOSCALED: &str = "flotte/autoscaled";
 
+const AFTER_ROLLBACK: &str = "If this was a rollback, Helm now waits for it: first delete the Secret of this release that has the \
+                              label status=pending-rollback";
+/// How long the pods of a deleted set may take to answer, or to end.
+const ORPHANS_MAX: Duration = Duration::from_secs(30);
+
 /// Who decides the size of a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sizing {
@@ -43,7 +48,7 @@ pub(super) fn prepare(
             sizing,
         };
         // Its pods may run all the same: to grow the volumes, one deletes only the set.
-        return (set.survey(api)).map_or(Ok(()), |status| set.check_covers(&status.nodes));
+        return set.check_covers(&set.members_without_set(api, deadline)?);
     };
     // The hook of an older chart may not read the set.
     let live = api.stateful_set(name).unwrap_or_default();
@@ -61,8 +66,7 @@ pub(super) fn prepare(
     if set.sizing == Sizing::Autoscaled && current > set.replicas {
         return Err(HookError::Refused(format!(
             "{name} has {current} pods, and does not shrink to {replicas} while it has or gets an autoscaler. Upgrade with the \
-             values that you want and with replicas={current}. If this was a rollback, Helm now waits for it: first delete the \
-             Secret of this release that has the label status=pending-rollback"
+             values that you want and with replicas={current}. {AFTER_ROLLBACK}"
         )));
     }
     loop {
@@ -88,6 +92,12 @@ pub(super) fn prepare(
             }
         }
     }
+}
+
+fn status_of(api: &ApiServer, pod: &str) -> Result<Status, HookError> {
+    let text = api.ctl(pod, &["--json", "status"], ANSWER_TIMEOUT)?;
+    serde_json::from_slice(&text)
+        .map_err(|why| HookError::Failed(format!("the status of {pod}: {why}")))
 }
 
 /// A StatefulSet with its next size.
@@ -121,10 +131,7 @@ impl Set<'_> {
         let mut found = Err(HookError::Failed(format!("{} has no pod", self.name)));
         for ordinal in (0..self.replicas.min(self.current)).rev() {
             let pod = format!("{}-{ordinal}", self.name);
-            let status = api.ctl(&pod, &["--json", "status"], ANSWER_TIMEOUT);
-            let status = status.and_then(|text| {
-                let status: Status = serde_json::from_slice(&text)
-                    .map_err(|why| HookError::Failed(format!("the status of {pod}: {why}")))?;
+            let status = status_of(api, &pod).and_then(|status| {
                 if status.state == "left" {
                     note(format_args!("restarting {pod}, which has left but stays"));
                     api.ctl(&pod, &["drain", "--stop"], ANSWER_TIMEOUT)?;
@@ -142,6 +149,36 @@ impl Set<'_> {
         found
     }
 
+    /// The members that the pods of a deleted set know, also without a quorum. Only pods that do not exist mean that there are none.
+    fn members_without_set(
+        &self,
+        api: &ApiServer,
+        deadline: Instant,
+    ) -> Result<Vec<Node>, HookError> {
+        let deadline = deadline.min(Instant::now() + ORPHANS_MAX);
+        loop {
+            let (mut members, mut failure) = (Vec::new(), None);
+            for ordinal in 0..self.replicas {
+                match status_of(api, &format!("{}-{ordinal}", self.name)) {
+                    Ok(status) => members.extend(status.nodes),
+                    Err(HookError::UnknownPod(_)) => {}
+                    Err(error) => failure = Some(error),
+                }
+            }
+            match failure.filter(|_| members.is_empty()) {
+                None => return Ok(members),
+                Some(error) if Instant::now() + RETRY_AFTER >= deadline => {
+                    return Err(HookError::Failed(format!(
+                        "{} may have more than {} members, and its pods do not say: {error}. If you are sure of that size, repeat \
+                         this with --no-hooks. {AFTER_ROLLBACK}",
+                        self.name, self.replicas
+                    )));
+                }
+                Some(_) => std::thread::sleep(RETRY_AFTER),
+            }
+        }
+    }
+
     /// Members that are no pods of the set have no ordinal.
     fn ordinal(&self, member: &Node) -> Option<u64> {
         let rest = member.name.strip_prefix(self.name)?;
@@ -154,7 +191,7 @@ impl Set<'_> {
         match last.filter(|last| *last >= self.replicas) {
             None => Ok(()),
             Some(last) => Err(HookError::Refused(format!(
-                "{}-{last} is a member of the cluster, so create the StatefulSet with replicas={}. You can shrink it afterwards",
+                "{}-{last} is a member of the cluster, so create the StatefulSet with replicas={}. You can shrink it afterwards. {AFTER_ROLLBACK}",
                 self.name,
                 last + 1
             ))),

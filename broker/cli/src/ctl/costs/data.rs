@@ -255,7 +255,7 @@ pub fn of_forced_join(api: &Api) -> Costs {
 pub fn of_lanes(api: &Api, filter: &str) -> Costs {
     let shares = all::<Share>(api, "/shares", &[])?.into_iter();
     let plain = shares.filter(|one| one.filter == filter && one.durable && one.lanes.is_empty());
-    let cost = "lanes cannot be removed. They keep the order of each publisher, but none between publishers";
+    let cost = "lanes cannot be removed. They keep no order between publishers. That of each publisher holds at a sole member, or with a hash strategy";
     Ok(plain.map(|_| cost.to_owned()).collect())
 }
 
