@@ -416,9 +416,8 @@ impl Peer {
             Ended::TimedOut(why) => (heard_at, why),
             Ended::Broke(why) => {
                 shared.handler.stream_broke(self.id, incarnation);
-                // A ping of HTTP/2 that times out looks like a closed socket. A call without an answer tells them apart.
-                let is_frozen = was_silent && session.is_asked();
-                (if is_frozen { heard_at } else { Instant::now() }, why)
+                // A ping of HTTP/2 that times out looks like a closed socket. If this stream was only idle, a busy one dates the end.
+                (if was_silent { heard_at } else { Instant::now() }, why)
             }
         };
         *self.lost.lock() = Some((incarnation, at));

@@ -153,6 +153,9 @@ pub struct UserRecord {
     /// The log index at which the user was created or last disabled. Logins and wills from another epoch are revoked.
     #[prost(uint64, tag = "7")]
     pub epoch: u64,
+    /// Since level 11: if its last change came from a restore, the time of that backup. Otherwise 0. A backup omits this.
+    #[prost(uint64, tag = "8")]
+    pub restored_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoleRecord {
@@ -160,12 +163,18 @@ pub struct RoleRecord {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub rules: ::prost::alloc::string::String,
+    /// As for a user.
+    #[prost(uint64, tag = "3")]
+    pub restored_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeUsers {
     /// Users and roles that exist stay as they are.
     #[prost(bool, tag = "5")]
     pub only_new: bool,
+    /// Since level 11: the time of the backup that is being restored. What came from that backup or an older one counts as new.
+    #[prost(uint64, tag = "6")]
+    pub restored_ms: u64,
     #[prost(oneof = "change_users::Change", tags = "1, 2, 3, 4")]
     pub change: ::core::option::Option<change_users::Change>,
 }
@@ -4075,6 +4084,9 @@ pub struct QueueRecord {
     /// The queue began at level 11, so it may get lanes without a request.
     #[prost(bool, tag = "101")]
     pub may_grow: bool,
+    /// Messages that no member was allowed to receive. Like `overflowed`, it is only for operators.
+    #[prost(uint32, tag = "103")]
+    pub denied: u32,
     /// Until it is empty, the queue has the limits of this many lanes, which a restore has merged.
     #[prost(uint32, tag = "102")]
     pub merged_lanes: u32,
