@@ -50,7 +50,7 @@ impl Failure for HookError {
         match self {
             Self::NoPod(_) => Exit::Usage,
             Self::Unreachable { .. } => Exit::Unreachable,
-            Self::Failed(_) | Self::Refused(_) => Exit::Refused,
+            Self::Failed(_) | Self::UnknownPod(_) | Self::Refused(_) => Exit::Refused,
         }
     }
 }
