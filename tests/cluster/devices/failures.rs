@@ -188,3 +188,26 @@ fn a_restart_and_a_recovery_keep_patterns_and_messages() {
         );
     });
 }
+
+/// The sockets of a frozen node stay open, so its streams end only after a timeout.
+#[test]
+fn the_will_of_a_frozen_node_yields_to_a_message_from_right_after_the_freeze() {
+    let mut cluster = cluster(3, 3, |launch| steady(patterned(launch)));
+    let (victim, topic) = (cluster.follower(), "frozen/fleet/d1/status");
+    let other = cluster.mqtt((victim + 1) % 3);
+    block_on(async {
+        let last = will(topic, "offline").qos(1).retain();
+        let _device = come(cluster.mqtt(victim), connect(fresh("c")).will(last)).await;
+        let (mut writer, mut watcher) = (guest(other).await, guest(other).await);
+        watcher.subscribe(topic, 1).await;
+        cluster.nodes[victim].pause();
+        tokio::time::sleep(APART).await;
+        retain(&mut writer, topic, "online").await;
+        // A will that yields still reaches the subscribers.
+        take(&mut watcher, 2).await;
+        cluster.nodes[victim].kill9();
+        let mut reader = guest(other).await;
+        reader.subscribe(topic, 1).await;
+        reader.take("online").await;
+    });
+}

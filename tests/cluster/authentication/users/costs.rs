@@ -64,6 +64,10 @@ fn a_typo_in_a_role_is_named_before_and_counted_after() {
             .join(node, durable(Version::V5, "jobs").props(limits))
             .await;
         let first = reader.recv_kind(3).await;
+        // A node counts the drops of a group from its first sample as the leader on.
+        wait_for("two samples", || {
+            !get(node, "overview")["nodes"][0]["samples"][1].is_null()
+        });
         let (said, exit) = change("jbos/#", "--yes");
         assert!(
             exit == Some(0) && said.contains("up to 50 that wait"),
