@@ -147,8 +147,8 @@ declares_a_sink() {
     return "$status"
 }
 
-# These values make revision 2. A quiet node stays below the target.
-autoscaled=(--set replicas=3 --set autoscaling.enabled=true --set autoscaling.maxReplicas=5 --set resources.requests.cpu=100m)
+# These values make revision 2. A quiet node of the debug build takes about 75m, and so stays below the target.
+autoscaled=(--set replicas=3 --set autoscaling.enabled=true --set autoscaling.maxReplicas=5 --set resources.requests.cpu=150m)
 
 gets_an_autoscaler() {
     start_metrics_server && install_release "$chart" true --set replicas=3 && upgrade "${autoscaled[@]}" &&

@@ -286,6 +286,23 @@ class Long(Case):
         release.upgrade({})
         self.assert_members(3)
 
+    def test_a_deleted_set_is_not_created_too_small_while_its_pods_lack_a_quorum_or_an_answer(self) -> None:
+        release = self.release
+        release.upgrade({})
+        del release.objects[SET]
+        smaller = render({"replicas": 1, "scaleIn": {"timeoutSeconds": 10}})
+        for name in ("flotte-1", "flotte-2"):
+            release.pods[name].stop(how=signal.SIGKILL)
+        until("the quorum is lost", lambda: release.ctl("status")["state"] != "up")
+        with self.assertRaisesRegex(Failed, "flotte-2 is a member of the cluster.*pending-rollback"):
+            release.run_hooks(smaller, "pre-upgrade")
+        release.pods["flotte-0"].stop(how=signal.SIGKILL)
+        with self.assertRaisesRegex(Failed, "its pods do not say"):
+            release.run_hooks(smaller, "pre-upgrade")
+        for name in names(3):
+            release.kubelet.delete(name)
+        release.run_hooks(smaller, "pre-upgrade")
+
     def test_evictions_and_a_reinstall_keep_members_and_secrets(self):
         release = self.release
         release.upgrade({})
