@@ -46,7 +46,9 @@ mod tests {
         fs::create_dir(dir.path().join("state")).unwrap();
         fs::write(dir.path().join(FILE), "x\n900\n1\n").unwrap();
         assert_eq!(add(dir.path(), 2), [1, 2]);
-        let last = (3..=6).map(|now_ms| add(dir.path(), now_ms)).last();
-        assert_eq!(last.unwrap(), [3, 4, 5, 6]);
+        for now_ms in 3..6 {
+            add(dir.path(), now_ms);
+        }
+        assert_eq!(add(dir.path(), 6), [3, 4, 5, 6]);
     }
 }
