@@ -142,6 +142,9 @@ impl FeatureLevel {
     /// A restore marks its users and roles, and replaces those that still have that mark.
     pub const RESTORED_USERS: FeatureLevel = FeatureLevel(11);
 
+    /// A queue counts the messages that the rules have denied.
+    pub const DENIED_COUNTS: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

@@ -269,6 +269,7 @@ impl Sessions {
             runs.iter()
                 .flat_map(|run| session.settle(run, from, &mut self.counts)),
         );
+        session.queue.forget_early_denials(self.level);
         self.sums.add(Sums::of(session));
         self.paging.note(number.0, session);
         let reader = (had_more && session.is_connected).then(|| Arc::clone(&session.client));

@@ -25,6 +25,7 @@ pub(super) use chunk::{Chunk, LiveBytes, Packed};
 use cold::Cold;
 pub(super) use cold::Segment;
 pub(super) use eviction::Stretch;
+use flotte_cluster_base::level::FeatureLevel;
 use flotte_proto::{Fate, Measure, QueueLimits};
 pub use listing::Listing;
 pub(super) use loads::Room;
@@ -339,6 +340,13 @@ impl Queue {
         self.pop_settled();
     }
 
+    /// Call it after outcomes were settled. Below its level, `denied` stays 0, so that the state equals that of an older replica.
+    pub fn forget_early_denials(&mut self, level: FeatureLevel) {
+        if level < FeatureLevel::DENIED_COUNTS {
+            self.denied = 0;
+        }
+    }
+
     fn count_fate(&mut self, fate: Fate, counts: &mut Counts) {
         self.denied = self.denied.saturating_add((fate == Fate::Denied).into());
         counts.settle(fate);
@@ -437,7 +445,6 @@ fn bytes_of(copy: &QueueEntry) -> u64 {
 mod tests {
     use std::sync::Arc;
 
-    use flotte_cluster_base::level::FeatureLevel;
     use flotte_proto::{Overflow, Publication};
 
     use super::*;

@@ -157,6 +157,7 @@ impl Shares {
         };
         let result = change(share, &mut context);
         share.deal(&mut context);
+        share.queue.forget_early_denials(apply.level);
         share.close_gaps(&mut self.moves);
         share.note(self.spill_rule, &mut self.noted);
         apply.updates.moves |= self.moves.last_key > last_key;
