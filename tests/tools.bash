@@ -80,6 +80,7 @@ package_of() {
         # g++ also installs the C headers.
         cc | c++) echo g++ ;;
         certutil | pk12util) echo libnss3-tools ;;
+        go) echo golang-go ;;
         influxd) echo influxdb ;;
         ip | ss | tc) echo iproute2 ;;
         java) echo default-jre-headless ;;

@@ -28,9 +28,9 @@ export const forgetToken = () => sessionStorage.removeItem(TOKEN_KEY);
 
 /** A request that failed. `status` is 0 if the node did not answer. */
 export class ApiError extends Error {
-  constructor(status, detail) {
+  constructor(status, detail, kind) {
     super(detail);
-    this.status = status;
+    Object.assign(this, { status, kind });
   }
 }
 
@@ -45,8 +45,11 @@ function url(path, query = {}) {
 export const clientPath = (id) => (id === "." || id === ".." ? null : `clients/${encodeURIComponent(id)}`);
 
 /** Returns the JSON of the answer, or throws an `ApiError`. Query values that are `null` or `undefined` are left out. */
-export async function request(method, path, { query, body, signal } = {}) {
-  const headers = {};
+export const request = async (method, path, options) => (await exchange(method, path, options)).json;
+
+/** Like `request`, but returns `{ json, tag }`. `tag` is the ETag, or `null`. */
+export async function exchange(method, path, { query, body, signal, conditions } = {}) {
+  const headers = { ...conditions };
   if (hasToken()) headers.authorization = `Bearer ${sessionStorage.getItem(TOKEN_KEY)}`;
   if (body) headers["content-type"] = "application/json";
   const timeout = AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : CHANGE_TIMEOUT_MS);
@@ -71,14 +74,14 @@ export async function request(method, path, { query, body, signal } = {}) {
   // The node explains its errors in JSON. So this one comes from a proxy that cannot reach the node.
   if (response.status >= 502 && !json) throw unanswered(sentAt);
   answered(response);
-  if (response.ok) return json;
+  if (response.ok) return { json, tag: response.headers.get("etag") };
   const detail = json?.detail ?? json?.title ?? (text.slice(0, 300) || `HTTP status ${response.status}`);
   if (response.status === 401 && !connection.challenge) {
     connection.challenge = { reason: headers.authorization ? detail : null };
     forgetToken();
     dispatchEvent(new Event("challenge"));
   }
-  throw new ApiError(response.status, detail);
+  throw new ApiError(response.status, detail, json?.kind);
 }
 
 function unanswered(sentAt) {

@@ -1,7 +1,7 @@
 // Asks before a change, and reports its result.
 
 import { h, render } from "./dom.js";
-import { button, form, note, verbatim } from "./widgets.js";
+import { button, form, note, sentence } from "./widgets.js";
 
 const TOAST_MS = 6000;
 
@@ -18,19 +18,29 @@ export function toast(tone, text) {
 /**
  * Opens a modal dialog. If the user confirms, it calls `run` with the values of `fields`. An error stays in the dialog.
  * Otherwise it closes, and shows the text that `run` returns. Resolves to whether the change was made.
+ * If `costs(values)` gives sentences, the user must confirm again. `fields` may be a function that gets a way to redraw.
  */
-export function confirm({ title, text, fields, verb, isHarmless, run }) {
+export function confirm({ title, text, fields, verb, isHarmless, costs, run }) {
   const dialog = document.body.appendChild(document.createElement("dialog"));
   dialog.setAttribute("aria-labelledby", "dialog-title");
   dialog.setAttribute("aria-describedby", "dialog-text");
   let isBusy = false;
   let isDone = false;
+  /** The costs that the user has seen, and the values that they are for. */
+  let warned = { values: null, costs: [] };
 
   async function submit(values) {
     if (isBusy) return;
     isBusy = true;
     draw();
     try {
+      if (costs && warned.values !== JSON.stringify(values)) {
+        warned = { costs: await costs(values), values: JSON.stringify(values) };
+        if (!dialog.open) return;
+        isBusy = warned.costs.length === 0;
+        draw();
+        if (!isBusy) return;
+      }
       const result = await run(values);
       isDone = true;
       dialog.close();
@@ -38,22 +48,25 @@ export function confirm({ title, text, fields, verb, isHarmless, run }) {
     } catch (error) {
       isBusy = false;
       if (dialog.open) draw(error);
-      else toast("bad", verbatim(error.message));
+      else toast("bad", sentence(error.message));
     }
   }
 
   function draw(error) {
+    const isCostly = warned.costs.length > 0;
+    const look = isHarmless && !isCostly ? "primary" : "primary danger";
+    const warnings = warned.costs.map((cost) => note("warn", sentence(`${cost}.`)));
     const buttons = [
       button("Cancel", () => dialog.close()),
-      h("button", { class: isHarmless ? "primary" : "primary danger", "aria-disabled": isBusy }, verb),
+      h("button", { class: look, "aria-disabled": isBusy }, isCostly ? `${verb} anyway` : verb),
     ];
     render(dialog, [
       h("h2", { id: "dialog-title" }, title),
       h("p", { id: "dialog-text" }, text),
       form(
         submit,
-        fields,
-        h("div.full", { role: "alert" }, error && note("bad", verbatim(error.message))),
+        typeof fields === "function" ? fields(() => draw()) : fields,
+        h("div.full", { role: "alert" }, error ? note("bad", sentence(error.message)) : warnings),
         h("div.buttons", buttons),
       ),
     ]);

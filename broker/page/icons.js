@@ -10,6 +10,7 @@ const PATHS = {
   slow: "M6 3h12M6 21h12M8 3v4l8 10v4M16 3v4L8 17v4",
   topics: "M4 5h9M7 5v14h4M7 12h4M15 12h5M15 19h5",
   shares: "M3 12h18M8 12c5 0 3-7 9-7h4M8 12c5 0 3 7 9 7h4",
+  sinks: "M5 6c0-4 14-4 14 0s-14 4-14 0v12c0 4 14 4 14 0V6M5 12c0 4 14 4 14 0",
   listeners: "M9 3v5M15 3v5M6 8h12v3a6 6 0 0 1-12 0zM12 17v4",
   nodes: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.01M8 17h.01",
   ok: `${RING}M8 12.5l3 3 5-6`,

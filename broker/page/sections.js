@@ -11,7 +11,9 @@ import { overview } from "./views/overview.js";
 import { publish } from "./views/publish.js";
 import { receivers } from "./views/receivers.js";
 import { retained } from "./views/retained.js";
+import { roles } from "./views/roles.js";
 import { shares } from "./views/shares.js";
+import { sink } from "./views/sink.js";
 import { sinks } from "./views/sinks.js";
 import { slow } from "./views/slow.js";
 import { subscriptions } from "./views/subscriptions.js";
@@ -34,6 +36,7 @@ export const SECTIONS = [
       { path: "clients", view: clients, tab: "Search" },
       { path: "subscriptions", view: subscriptions, tab: "Subscriptions" },
       { path: "users", view: users, tab: "Users" },
+      { path: "roles", view: roles, tab: "Roles" },
       { path: "bans", view: bans, tab: "Bans" },
       { path: "client", view: client },
     ],
@@ -53,12 +56,19 @@ export const SECTIONS = [
   },
   { title: "Shared groups", short: "Shared", icon: "shares", views: [{ path: "shares", view: shares }] },
   {
+    title: "Sinks",
+    icon: "sinks",
+    views: [
+      { path: "sinks", view: sinks },
+      { path: "sink", view: sink },
+    ],
+  },
+  {
     title: "Listeners",
     icon: "listeners",
     views: [
       { path: "listeners", view: listeners, tab: "Listeners" },
       { path: "bridges", view: bridges, tab: "Bridges" },
-      { path: "sinks", view: sinks, tab: "Sinks" },
     ],
   },
   { title: "Nodes", icon: "nodes", views: [{ path: "nodes", view: nodes }] },

@@ -13,19 +13,25 @@ const SOON_S = 1800;
 /** Text that a client chose: an id, a user name or a topic. It cannot change the direction of the text around it. */
 export const name = (text, max) => (text == null ? NONE : h("bdi.name", visible(text, max)));
 export const clientLink = (id) => h("a", { href: href("client", { id }) }, name(id));
+export const sinkLink = (sink) => h("a", { href: href("sink", { name: sink }) }, name(sink));
 export const muted = (...content) => h("span.muted", content);
 export const unseen = (...content) => h("span.unseen", content);
 
 const begun = (text) => (/^[a-z]+ /.test(text) ? capital(text) : text);
 
-/** A sentence of the API that may contain text of clients. Any backtick may be theirs, so none is formatting. */
-export const verbatim = (text) => visible(begun(text), Infinity);
+/** A quoted text, or a name between backticks. Clients may put backticks into their texts: in quotes or inside a word, they stay. */
+const QUOTED_OR_CODE = /"(?:[^"\\]|\\.)*"|(?<![^\s(])`([^`]+)`(?![^\s.,:;)'])/g;
 
-/** A sentence of the API about nodes or tokens. It has names and commands between backticks. */
-export function sentence(text) {
-  const parts = begun(text).split("`");
-  if (parts.length % 2 === 0) return parts.join("`");
-  return parts.map((part, index) => (index % 2 ? h("code", h("bdi", visible(part, 400))) : part));
+/** A sentence of the API. It has names and commands between backticks. */
+export function sentence(given) {
+  const [text, parts] = [begun(given), []];
+  let end = 0;
+  for (const { 0: all, 1: code, index } of text.matchAll(QUOTED_OR_CODE)) {
+    if (code === undefined) continue;
+    parts.push(visible(text.slice(end, index), Infinity), h("code", h("bdi", visible(code, 400))));
+    end = index + all.length;
+  }
+  return [...parts, visible(text.slice(end), Infinity)];
 }
 
 /** `tone` is "ok", "warn", "bad" or "info", here and below. Each has its own icon, so colour is never the only signal. */
@@ -62,8 +68,8 @@ export function loaded(source, describe) {
   // The banner already says that the node is gone.
   const isExplained = error?.status === 0 && connection.isLost && hasData;
   return [
-    error && !isExplained && note("bad", verbatim(`${error.message}.`), hasData && " What you see here is old."),
-    data?.missing?.length > 0 && note("warn", "This is incomplete: ", [...new Set(data.missing)].join("; "), "."),
+    error && !isExplained && note("bad", sentence(`${error.message}.`), hasData && " What you see here is old."),
+    data?.missing?.length > 0 && note("warn", "This is incomplete: ", sentence([...new Set(data.missing)].join("; ")), "."),
     hasData ? describe(data) : !error && h("div.empty", "Loading…"),
   ];
 }
@@ -143,6 +149,7 @@ export function choice(label, options, chosen, choose) {
 
 export const field = (label, control, kind) => h("label.field", { class: kind }, h("span", label), control);
 export const input = (props) => h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...props });
+export const textarea = (props, text) => h("textarea", { autocapitalize: "off", spellcheck: "false", ...props }, text);
 export const checkbox = (label, props) => h("label.check", h("input", { type: "checkbox", ...props }), label);
 
 export function select(props, options, chosen) {

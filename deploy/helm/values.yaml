@@ -206,6 +206,9 @@ sinks:
   # How long the hook tries. Keep it below Helm's --timeout.
   timeoutSeconds: 240
 
+# `roles`, `users` and `bans`, as in the file of `flotte ctl apply`. The hook of the sinks sets them, and never removes any.
+declared: {}
+
 # More of flotte.toml, such as [[bridge]] and [sparkplug].
 # Its tables are merged with the chart's. It is stored in a ConfigMap: put secrets into extraSecrets.
 extraConfig: ""

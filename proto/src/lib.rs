@@ -35,6 +35,18 @@ impl session_command::Command {
     }
 }
 
+impl Precondition {
+    /// `version` is `None` if the object does not exist.
+    pub fn holds(&self, version: Option<u64>) -> bool {
+        match version {
+            None => !self.present && self.versions.is_empty(),
+            Some(version) => {
+                !self.absent && (self.versions.is_empty() || self.versions.contains(&version))
+            }
+        }
+    }
+}
+
 impl Stamp {
     /// Encodes the stamp for [`SinkCopies`].
     pub fn to_bytes(&self) -> Bytes {

@@ -6,12 +6,14 @@ make them dial random addresses. So a walk written by hand also gets a success f
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import traceback
 from pathlib import Path
 
+import generated
 import node_logs
 import requests
 import schemathesis
@@ -155,8 +157,10 @@ class Contract:
         http = {"url": f"{api.url}/none", "template": "{{ json.none }}"}
         for status in (201, 200):
             api("POST /sinks", status, body={"name": "hook", "topics": ["sunk"], "http": http})
+        api("POST /sink-checks", body={"name": "hook", "qos0": True})
         api("POST /publish", body={"topic": "sunk", "payload": "1", "qos": 1})
         api.items("GET /sinks")
+        assert [one.get("sink") for one in api("GET /receivers", topic="sunk")["items"]] == ["hook"]
         api.items("GET /sinks/{name}/dead", id="hook")
         api("GET /sinks/{name}", id="hook")
         api("POST /sinks/{name}/test", id="hook")
@@ -176,10 +180,21 @@ class Contract:
             ("POST", "/bans", {}, "{}", 415, "application/json"),
             ("POST", "/bans", json_type, "{", 400, "line 1"),
             ("POST", "/bans", json_type, '{"kind": "user"}', 422, "value"),
+            ("POST", "/bans", json_type, '{"duration_s": -1}', 422, "whole number"),
+            ("POST", "/user-batches", json_type, '{"items": [1]}', 422, "an object"),
         ]:
             answer = requests.request(method, self.api.url + BASE + path, headers=self.api.headers | headers, data=body, timeout=30)
             assert answer.headers["Content-Type"] == "application/problem+json", (path, answer.text)
             assert answer.status_code == answer.json()["status"] == status and named in answer.json()["detail"], (path, answer.text)
+            assert not re.search(r"Failed to|struct|\bu\d+\b", answer.json()["detail"]), answer.text
+
+    def test_generated_clients(self):
+        directory = self.processes.directory / "generated"
+        directory.mkdir()
+        (directory / "openapi.json").write_text(json.dumps(self.api.document))
+        generated.use_python(directory, self.api.url, self.token)
+        if module := os.environ.get("GO_MODULE"):
+            generated.use_go(directory, self.api.url, self.token, Path(module))
 
     def test_generated_requests(self):
         directory = self.processes.directory

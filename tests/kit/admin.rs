@@ -38,6 +38,39 @@ pub fn post(address: SocketAddr, path: &str, body: &Value) -> Option<(u16, Strin
     Some((status, answer.body_mut().read_to_string().ok()?))
 }
 
+/// Status code, `ETag` and body of a request with one more header, which is written as `Name: value`.
+pub fn exchange(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    header: &str,
+    body: &Value,
+) -> (u16, String, String) {
+    let (name, value) = header.split_once(": ").expect("a header");
+    let request = ureq::http::Request::builder()
+        .method(method)
+        .uri(format!("http://{address}{path}"));
+    let request = request
+        .header("Content-Type", "application/json")
+        .header(name, value);
+    let agent = agent(ORDER_LIMIT, BODY_BUFFER);
+    let sent = match body {
+        Value::Null => agent.run(request.body(()).expect("a request")),
+        body => agent.run(request.body(body.to_string()).expect("a request")),
+    };
+    let mut answer = sent.expect("an answer");
+    let tag = answer
+        .headers()
+        .get("ETag")
+        .and_then(|tag| tag.to_str().ok());
+    let tag = tag.unwrap_or_default().to_owned();
+    (
+        answer.status().as_u16(),
+        tag,
+        answer.body_mut().read_to_string().expect("a body"),
+    )
+}
+
 fn agent(limit: Duration, output_bytes: usize) -> ureq::Agent {
     let config = ureq::Agent::config_builder().timeout_global(Some(limit));
     let config = config

@@ -105,6 +105,12 @@ export class Tab {
         assert.fail(`the Tab key does not reach "${text}"`);
     }
 
+    /** Presses a button of the dialog, and waits for a message that is free of the node's notation. */
+    async isTold(verb, ...wanted) {
+        await this.page.getByRole("dialog").getByRole("button", { name: verb, exact: true }).click();
+        await this.sees("dialog [role=alert]", ...wanted, /^(?![^]*(`|Failed to|struct|\bu(8|16|32|64)\b))/);
+    }
+
     async assertFits() {
         const wide = await this.page.evaluate(() => {
             const scrolls = (element) => element.scrollWidth > element.clientWidth + 1;

@@ -12,6 +12,8 @@ import { steps as crowd } from "./steps/crowd.mjs";
 import { steps as failures } from "./steps/failures.mjs";
 import { steps as files } from "./steps/files.mjs";
 import { steps as keyboard } from "./steps/keyboard.mjs";
+import { steps as rights } from "./steps/rights.mjs";
+import { steps as sinks } from "./steps/sinks.mjs";
 import { steps as text } from "./steps/text.mjs";
 import { steps as views } from "./steps/views.mjs";
 
@@ -59,7 +61,7 @@ async function run([name, step]) {
 }
 
 // These steps leave the cluster as it is, and mostly wait, so several run at a time.
-const waiting = Object.entries({ ...views, ...backlogs, ...keyboard, ...access, ...actions, ...text, ...files });
+const waiting = Object.entries({ ...views, ...backlogs, ...keyboard, ...access, ...actions, ...rights, ...sinks, ...text, ...files });
 const worker = async () => {
     while (waiting.length) await run(waiting.shift());
 };

@@ -3,6 +3,7 @@
 use axum::body::to_bytes;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use flotte_api::parse_errors::plain;
 pub(crate) use flotte_api::problem::ErrorKind;
 use flotte_text::visible;
 use serde_json::json;
@@ -45,6 +46,6 @@ pub(crate) async fn from_rejection(answer: Response) -> Response {
     let text = to_bytes(answer.into_body(), usize::MAX).await;
     let text = text.unwrap_or_default();
     // The text may quote the request.
-    let detail = visible::cut(&String::from_utf8_lossy(&text), REJECTION_CHARS_MAX);
+    let detail = visible::cut(&plain(&String::from_utf8_lossy(&text)), REJECTION_CHARS_MAX);
     problem(status, ErrorKind::InvalidRequest, &detail)
 }

@@ -3,11 +3,14 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The queue of a durable session or of a shared subscription.
+/// The queue of a durable session, a shared subscription or a sink.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Backlog {
-    /// The client id, or `$share/NAME/FILTER`.
+    /// The client id, `$share/NAME/FILTER`, `$sink/NAME`, or `$sink/NAME/dead` for dead letters.
     pub name: String,
+    /// The sink that the queue belongs to. Its lanes count together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sink: Option<String>,
     /// Whether the queue belongs to a shared subscription.
     pub shared: bool,
     /// Whether the client or a member is connected.

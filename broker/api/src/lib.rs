@@ -13,6 +13,7 @@ pub mod nodes;
 pub mod operations;
 pub mod output;
 pub mod page;
+pub mod parse_errors;
 pub mod problem;
 pub mod publish;
 pub mod recovery;

@@ -71,6 +71,7 @@ kinds! {
     NothingRetained = "Nothing retained",
     NotConnected = "Not connected",
     NotOffline = "Not offline",
+    PreconditionFailed = "Precondition Failed",
     RoleInUse = "Role in use",
     NoLanes = "No lanes",
     LanesAreFixed = "Not changed",

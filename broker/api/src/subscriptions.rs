@@ -48,8 +48,11 @@ pub struct ReceiversQuery {
 /// `GET /api/v1/receivers`: a subscription that matches a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receiver {
-    /// The client id.
+    /// The client id, or `$sink/NAME`.
     pub client_id: String,
+    /// The name, if this is a sink. It counts as connected unless it is paused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sink: Option<String>,
     /// The node that holds the session. `None` for an offline durable session.
     pub node: Option<String>,
     /// Includes `$share/NAME/` for a shared subscription.

@@ -11,6 +11,9 @@ use serde_json::Value;
 pub struct User {
     pub name: String,
     pub credential: Credential,
+    /// A replaced password or secret still logs in. Omitted if none does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_previous: bool,
     /// A disabled user cannot log in, by any method.
     pub disabled: bool,
     /// Their rules apply in this order, after those of the user.
@@ -22,6 +25,9 @@ pub struct User {
     /// The generated secret. Only the answer to `generate_secret` has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// What may surprise about a new user. Only the answer to a change has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// How a user logs in.
@@ -51,6 +57,9 @@ pub struct SetUser {
     /// Makes a new secret, and returns it once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generate_secret: Option<bool>,
+    /// With `true`, the replaced password or secret logs in until the new one is first used. `false` ends it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_previous: Option<bool>,
     /// Disabling closes the user's connections and drops their wills.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<bool>,
@@ -62,12 +71,15 @@ pub struct SetUser {
     pub rules: Option<Vec<Value>>,
 }
 
-/// The body of `POST /api/v1/user-batches`. All its users change, or none.
-#[derive(Serialize, Deserialize, JsonSchema)]
+/// The body of `POST /api/v1/user-batches`. All of it changes in one step, or nothing.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UserBatch {
     /// At most 1,000 different users, in 2 MiB.
     pub items: Vec<SetUser>,
+    /// Roles that change with the users. This needs feature level 11.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<SetRole>,
 }
 
 /// The result of a batch.
@@ -80,6 +92,9 @@ pub struct UserBatchResult {
     /// The generated secrets, by user name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
+    /// What may surprise about one of the users.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The query of `GET /api/v1/users`.
@@ -108,6 +123,17 @@ pub struct AccessChange {
     /// The name of a user to remove.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remove_user: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub batch: Option<BatchRights>,
+}
+
+/// The rights in a `POST /api/v1/user-batches`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BatchRights {
+    pub items: Vec<UserRights>,
+    #[serde(default)]
+    pub roles: Vec<SetRole>,
 }
 
 /// These fields of `POST /api/v1/users`.
@@ -135,7 +161,7 @@ pub struct UserRole {
 }
 
 /// Creates or changes a role.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetRole {
     /// 1 to 32 of the characters a-z, 0-9, - and _.

@@ -194,7 +194,8 @@ impl Authenticator {
             .await
     }
 
-    /// Runs a slow verification with a permit, unless the password is `remembered` by then. Both give the name if it is correct.
+    /// Runs a slow verification with a permit, unless the password is `remembered` by then. Both give a text for the caller if
+    /// it is correct.
     async fn verify_in_turn<V: FnOnce() -> Option<Arc<str>> + Send + 'static>(
         &self,
         username: &str,
@@ -223,7 +224,7 @@ impl Authenticator {
         match verified.await {
             Ok(Some(name)) => {
                 if remembered().is_some() {
-                    self.permits.recall(&name);
+                    self.permits.recall(username);
                 }
                 Ok(name)
             }

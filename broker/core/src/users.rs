@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotte_auth::acl::Account;
-use flotte_cluster::users::Changed;
+use flotte_cluster::users::{Change, Changed};
 use tokio::sync::oneshot;
 
 use crate::session::{Session, Wake, flush_dirty};
@@ -14,6 +14,7 @@ use crate::state::Shared;
 
 /// How long one round waits for connections to close.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
 /// Enforces each change that this node applies. Returns at once if the node does not use the cluster's users.
 pub async fn enforce(shared: Arc<Shared>) {
@@ -45,6 +46,22 @@ pub async fn enforce(shared: Arc<Shared>) {
                 () = cluster.users_changed() => {}
                 () = index.round_wanted() => {}
             }
+        }
+    }
+}
+
+/// Ends the previous passwords of users who have logged in here with a newer one. No login waits for that. If the node stops
+/// first, the next login does it.
+pub async fn end_previous_passwords(shared: Arc<Shared>) {
+    while let Some(used) = shared.auth.used_hashes().await {
+        let change = Change::UsedHashes(used);
+        while shared
+            .cluster()
+            .change_users(change.clone(), None)
+            .await
+            .is_err()
+        {
+            tokio::time::sleep(REPEAT_AFTER).await;
         }
     }
 }

@@ -135,7 +135,8 @@ impl<'a> Policy<'a> {
                     Plugin::Storage => table.note(line, "not needed: Flotte has its own storage"),
                     Plugin::Other => {
                         let why = "Flotte has no plugins, and this one may decide who may do what; \
-                                   use a password file and rules, `[auth.jwt]` or `[auth.http]`";
+                                   use a password file and rules, `[auth.jwt]` or `[auth.http]`; for dynamic security, \
+                                   use `[auth.cluster]` and `flotte ctl users import`";
                         table.stop(line, why);
                     }
                 }

@@ -20,9 +20,9 @@ import {
   muted,
   name,
   note,
+  sentence,
   table,
   tag,
-  verbatim,
 } from "../widgets.js";
 import { options } from "./subscriptions.js";
 import { askBan } from "./bans.js";
@@ -67,6 +67,11 @@ export function client({ signal, params }) {
       action("Close connection", () => state.data?.client && askClose(id, path, state.data.client).then(refresh), {
         "aria-disabled": !state.data?.client,
       }),
+    path &&
+      action("Purge session", () => state.data?.session && askPurge(id, state.data).then(refresh), {
+        class: "danger",
+        "aria-disabled": !state.data?.session,
+      }),
     action("Ban", () => askBan(banChoices(id, state.data?.client)).then(refresh), { class: "danger" }),
   ];
 
@@ -105,7 +110,7 @@ function presence({ client, session }) {
 
 /** Says at once why a client gets nothing, where that does not depend on the topic. */
 function diagnosis({ client, session }, events) {
-  const explained = (event) => event && [" ", verbatim(event.detail ?? words(event.reason ?? event.kind)), "."];
+  const explained = (event) => event && [" ", sentence(event.detail ?? words(event.reason ?? event.kind)), "."];
   const last = events.find(({ kind }) => ["connected", "disconnected", "refused"].includes(kind));
   if (!client) {
     if (last?.kind === "refused") return note("bad", h("strong", "Its last attempt to connect was refused."), explained(last));
@@ -180,7 +185,7 @@ function eventTable({ items }) {
   if (items.length === 0)
     return empty("No events", "No node remembers this id. Check its spelling. A node forgets events when it restarts.");
   const kind = ({ kind }) => (EVENT_TONES[kind] ? badge(EVENT_TONES[kind], words(kind)) : tag(words(kind)));
-  const reason = ({ reason, detail }) => verbatim(detail ?? words(reason ?? NONE));
+  const reason = ({ reason, detail }) => sentence(detail ?? words(reason ?? NONE));
   const columns = [
     ["Time", ({ at }) => moment(at)],
     ["Event", (event) => [kind(event), event.count > 1 && [" ", muted(`${count(event.count)} times`)]]],
@@ -210,6 +215,26 @@ function askClose(id, path, { session, queued, inflight }) {
     ],
     verb: "Close connection",
     run: () => request("DELETE", path).then(() => "The connection is closed."),
+  });
+}
+
+function askPurge(id, { client, session: { queue, will_bytes } }) {
+  const held = queue && `${plural(queue.messages, "queued message")} and ${plural(queue.subscriptions, "subscription")}`;
+  return confirm({
+    title: "Purge this session?",
+    text: [
+      "The session of ",
+      name(id),
+      client ? " ends, and the client is disconnected. " : " ends. ",
+      held && h("strong", `This deletes ${held}. `),
+      will_bytes > 0 && "Its will is published.",
+    ],
+    verb: "Purge session",
+    // A client that has come back meanwhile keeps its session.
+    run: () =>
+      request("DELETE", `sessions/${encodeURIComponent(id)}`, { query: { away: !client } }).then(
+        () => "The session is purged.",
+      ),
   });
 }
 

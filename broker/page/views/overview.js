@@ -187,7 +187,7 @@ function slowestTile(source) {
   const [client] = source.data.items;
   const [queue] = source.data.queues ?? [];
   if (queue?.messages > (client?.queued ?? 0))
-    return tile(label, queueHref(queue), name(queue.name, 32), `${plural(queue.messages, "message")} behind, ${queueState(queue)}`);
+    return tile(label, queueHref(queue), name(queue.sink ?? queue.name, 32), `${plural(queue.messages, "message")} behind, ${queueState(queue)}`);
   if (!client) return tile(label, href("slow"), "None", "No client has a backlog");
   const detail = `${plural(client.queued, "message")} behind, on ${client.node}`;
   return tile(label, href("client", { id: client.client_id }), name(client.client_id, 32), detail);

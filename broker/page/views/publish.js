@@ -4,7 +4,7 @@ import { mayOperate, request } from "../api.js";
 import { h, redraw } from "../dom.js";
 import { clock } from "../format.js";
 import { href } from "../route.js";
-import { card, checkbox, field, forOperators, form, heading, input, name, note, select, verbatim } from "../widgets.js";
+import { card, checkbox, field, forOperators, form, heading, input, name, note, select, sentence } from "../widgets.js";
 
 const QOS = [
   ["0", "0: at most once"],
@@ -28,7 +28,7 @@ export function publish({ params }) {
       const { matched } = await request("POST", "publish", { body: message(values) });
       result = published(values.topic, matched);
     } catch (error) {
-      result = note("bad", verbatim(error.message));
+      result = note("bad", sentence(error.message));
     }
     isBusy = false;
     redraw();

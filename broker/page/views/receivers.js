@@ -4,7 +4,7 @@ import { h, redraw } from "../dom.js";
 import { NONE } from "../format.js";
 import { paged } from "../pager.js";
 import { href, remember } from "../route.js";
-import { badge, card, clientLink, empty, field, form, heading, input, loaded, name, table } from "../widgets.js";
+import { badge, card, clientLink, empty, field, form, heading, input, loaded, name, sinkLink, table } from "../widgets.js";
 
 export function receivers({ signal, params }) {
   const load = (get, page) => (params.topic ? get("receivers", { topic: params.topic, ...page }) : undefined);
@@ -15,7 +15,7 @@ export function receivers({ signal, params }) {
     redraw();
   };
   const columns = [
-    ["Client", ({ client_id }) => clientLink(client_id), "wide"],
+    ["Client or sink", ({ client_id, sink }) => (sink ? sinkLink(sink) : clientLink(client_id)), "wide"],
     ["Filter", ({ filter }) => name(filter), "wide"],
     ["QoS", ({ qos }) => qos],
     ["Node", ({ node }) => node ?? NONE],
@@ -25,9 +25,9 @@ export function receivers({ signal, params }) {
   const list = ({ items }) =>
     items.length
       ? table("Receivers", columns, items, (one) => [one.client_id, one.filter], source.order)
-      : empty("Nobody", "No subscription matches this topic.");
+      : empty("Nobody", "No subscription or sink matches this topic.");
   return () => [
-    heading("Who gets it?", "Every subscription that matches a topic, including those of offline clients. Nothing is published."),
+    heading("Who gets it?", "Every subscription and sink that matches a topic, offline clients included. Nothing is published."),
     form(
       ask,
       field(
@@ -41,7 +41,8 @@ export function receivers({ signal, params }) {
   ];
 }
 
-function outcome({ allowed, connected, shared }) {
+function outcome({ allowed, connected, shared, sink }) {
+  if (sink) return connected ? badge("ok", "sink") : badge("warn", "paused sink");
   if (allowed === false) return badge("bad", "denied by a rule");
   if (!connected) return badge("warn", "offline");
   return shared ? badge("info", "one of its group") : badge("ok", "gets it");

@@ -1,16 +1,19 @@
 // Sinks, with their state, their queues and their dead letters.
 
-import { request } from "../api.js";
-import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { NONE, bytes, count, duration } from "../format.js";
 import { paged } from "../pager.js";
-import { action, badge, card, empty, heading, loaded, muted, name, table, unseen } from "../widgets.js";
+import { href } from "../route.js";
+import { action, badge, card, empty, heading, loaded, muted, name, sentence, sinkLink, table, unseen } from "../widgets.js";
+import { askNew, askToggle, verbOf } from "./sink-dialogs.js";
 
 /**
  * @typedef {object} Sink
  * @property {string} name
  * @property {string[]} topics
+ * @property {boolean} qos0
+ * @property {string} overflow
+ * @property {number} lanes
  * @property {"up" | "down" | "paused"} state
  * @property {string | null} error
  * @property {{messages: number, bytes: number, lag_ms: number, overflowed: number}} queue
@@ -23,13 +26,22 @@ import { action, badge, card, empty, heading, loaded, muted, name, table, unseen
 
 const LEVELS = { up: "ok", down: "bad", paused: "warn" };
 
+/** @param {Sink} sink */
+export const stateOf = ({ state }) => badge(LEVELS[state], state);
+/** @param {Sink} sink */
+export const targetOf = (sink) => name((sink.http ?? sink.postgres)?.url ?? `Kafka: ${sink.kafka?.topic}`);
+/** @param {Sink} sink */
+export const filtersOf = ({ topics }) => h("ul.plain", topics.map((filter) => h("li", name(filter))));
+/** @param {Sink} sink */
+export const lagOf = ({ queue }) => (queue.messages ? duration(queue.lag_ms / 1000) : NONE);
+
 /** @type {[string, (sink: Sink) => unknown, string?][]} */
 const COLUMNS = [
-  ["Sink", (sink) => [name(sink.name), h("div", muted(name((sink.http ?? sink.postgres)?.url ?? `Kafka: ${sink.kafka?.topic}`)))], "wide"],
-  ["State", ({ state, error }) => [h("div.badges", badge(LEVELS[state], state)), error && h("div", muted(error))], "wide"],
-  ["Topics", ({ topics }) => h("ul.plain", topics.map((filter) => h("li", name(filter)))), "wide"],
+  ["Sink", (sink) => [sinkLink(sink.name), h("div", muted(targetOf(sink)))], "wide"],
+  ["State", (sink) => [h("div.badges", stateOf(sink)), sink.error && h("div", muted(sentence(sink.error)))], "wide"],
+  ["Topics", filtersOf, "wide"],
   ["Queue", ({ queue }) => [count(queue.messages), h("div", muted(bytes(queue.bytes)))], "number"],
-  ["Lag", ({ queue }) => (queue.messages ? duration(queue.lag_ms / 1000) : NONE), "number"],
+  ["Lag", lagOf, "number"],
   ["Delivered", ({ delivered }) => count(delivered), "number"],
   ["Dead letters", ({ dead }) => count(dead), "number"],
   ["Overflowed", ({ queue }) => count(queue.overflowed), "number"],
@@ -51,35 +63,10 @@ export function sinks({ signal }) {
   const list = ({ items }) =>
     items.length
       ? table("All sinks", [...COLUMNS, ["", toggle, "actions"]], items, key, source.order)
-      : empty("No sinks", h("code", "flotte ctl sinks set"), " sends messages to an HTTP service, PostgreSQL or Kafka.");
+      : empty("No sinks", "A sink sends messages to an HTTP service, PostgreSQL or Kafka.");
+  const add = () => askNew((sink) => location.assign(href("sink", { name: sink.name })));
   return () => [
-    heading("Sinks", "A message waits in the queue of a sink until the target has taken it."),
+    heading("Sinks", "A message waits in the queue of a sink until the target has taken it.", action("Add a sink", add)),
     card({ title: "All sinks", tools: source.controls() }, loaded(source, list)),
   ];
-}
-
-/**
- * @param {Sink} sink
- * @returns {string}
- */
-function verbOf(sink) {
-  return sink.state === "paused" ? "Resume" : "Pause";
-}
-
-/**
- * @param {Sink} sink
- * @returns {Promise<boolean>}
- */
-function askToggle(sink) {
-  const paused = sink.state !== "paused";
-  return confirm({
-    title: `${verbOf(sink)} the sink ${sink.name}?`,
-    text: paused ? "Its messages wait in its queue until that is full." : "It sends its queue to the target.",
-    verb: verbOf(sink),
-    isHarmless: true,
-    async run() {
-      await request("POST", "sinks", { body: { name: sink.name, paused } });
-      return paused ? "The sink is paused." : "The sink is resumed.";
-    },
-  });
 }

@@ -25,12 +25,20 @@ const ORDERS = {
   },
 };
 
-export const queueHref = (queue) => (queue.shared ? href("shares") : href("client", { id: queue.name }));
-export const queueState = ({ shared, connected }) => (shared ? (connected ? "shared" : "no member connected") : "offline");
+export function queueHref({ sink, shared, name }) {
+  if (sink) return href("sink", { name: sink });
+  return shared ? href("shares") : href("client", { id: name });
+}
+
+export function queueState({ sink, shared, connected, name }) {
+  if (sink) return name === `$sink/${sink}` ? "sink" : "dead letters of a sink";
+  return shared ? (connected ? "shared" : "no member connected") : "offline";
+}
+
 const loses = ({ dropped_per_s }) => (dropped_per_s > 0 ? badge("warn", rate(dropped_per_s)) : rate(0));
 
 const QUEUE_COLUMNS = [
-  ["Offline client or shared group", (queue) => h("a", { href: queueHref(queue) }, name(queue.name)), "wide"],
+  ["Offline client, shared group or sink", (queue) => h("a", { href: queueHref(queue) }, name(queue.sink ?? queue.name)), "wide"],
   ["State", queueState],
   ["Backlog", (queue) => `${count(queue.messages)} (${queue.messages_max ? `of ${count(queue.messages_max)}` : "no limit"})`],
   ["Size", (queue) => `${bytes(queue.bytes)} (of ${bytes(queue.bytes_max)})`],
@@ -59,7 +67,7 @@ export function slow({ signal, params }) {
       loaded(source, ({ items, queues = [] }) => [
         items.length + queues.length === 0 && empty(ORDERS[by()].nobody),
         items.length > 0 && ranking(items, ORDERS[by()]),
-        queues.length > 0 && table("Offline sessions and shared groups", QUEUE_COLUMNS, queues, (one) => [one.shared, one.name]),
+        queues.length > 0 && table("Offline sessions, shared groups and sinks", QUEUE_COLUMNS, queues, (one) => [one.shared, one.name]),
       ]),
     ),
   ];

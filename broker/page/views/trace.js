@@ -23,9 +23,9 @@ import {
   loaded,
   name,
   select,
+  sentence,
   table,
   tag,
-  verbatim,
 } from "../widgets.js";
 
 const LIST_EVERY_MS = 5000;
@@ -64,7 +64,7 @@ export function traceCard(signal, { client, topic }) {
       choose((await send())?.id);
       await traces.refresh();
     } catch (error) {
-      toast("bad", verbatim(error.message));
+      toast("bad", sentence(error.message));
     }
   }
 
@@ -127,7 +127,7 @@ function recordTable({ items }, client) {
     ["Size", (record) => bytes(record.bytes), "number"],
     [
       "Detail",
-      ({ detail, payload_base64 }) => [detail && verbatim(detail), payload_base64 != null && h("div", preview(payload_base64))],
+      ({ detail, payload_base64 }) => [detail && sentence(detail), payload_base64 != null && h("div", preview(payload_base64))],
       "wide late",
     ],
   ];

@@ -4,7 +4,7 @@ import { h, redraw } from "../dom.js";
 import { capital } from "../format.js";
 import { poll } from "../poll.js";
 import { href, remember } from "../route.js";
-import { badge, card, field, form, heading, input, loaded, name, note, verbatim } from "../widgets.js";
+import { badge, card, field, form, heading, input, loaded, name, note, sentence } from "../widgets.js";
 
 const VERDICTS = { ok: ["ok", "passes"], warn: ["warn", "caution"], stop: ["bad", "stops"] };
 const QUESTIONS = {
@@ -87,7 +87,7 @@ function step({ stage, verdict, findings }) {
     badge(tone, label),
     h(
       "div",
-      findings.map((text) => h("p", verbatim(`${text}.`))),
+      findings.map((text) => h("p", sentence(`${text}.`))),
     ),
   );
 }

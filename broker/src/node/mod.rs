@@ -239,6 +239,9 @@ fn watch(shared: &Arc<Shared>, shutdown: &CancellationToken) {
         tokio::spawn(flotte_core::shared_logins::learn(Arc::clone(shared), store));
     }
     tokio::spawn(flotte_core::users::enforce(Arc::clone(shared)));
+    tokio::spawn(flotte_core::users::end_previous_passwords(Arc::clone(
+        shared,
+    )));
     tokio::spawn(flotte_core::bans::enforce(Arc::clone(shared)));
     tokio::spawn(legacy_sessions::end_them(Arc::clone(shared)));
     if shared.config.cluster.rebalance_after_join {

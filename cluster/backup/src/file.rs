@@ -16,8 +16,8 @@ use super::check;
 
 /// This format version adds bans, roles, users and sinks, which an older reader must not ignore.
 const FORMAT: u32 = 2;
-/// This one adds rules for client ids. An older node would deny their clients everything. The number is their feature level.
-const FORMAT_OF_CONNECT_RULES: u32 = 11;
+/// This one adds rules for client ids, and previous hashes. An older node would lock their clients out. The number is their feature level.
+const FORMAT_OF_LEVEL_11: u32 = 11;
 const MAGIC: &[u8] = b"flotte backup\n";
 /// Records are far smaller. A record of this size still fits into a log entry.
 const RECORD_BYTES_MAX: usize = 4 << 20;
@@ -36,7 +36,7 @@ pub enum FileError {
     Foreign,
     /// A newer version wrote the file.
     #[error(
-        "the backup has format version {0}, and this version reads 1, {FORMAT} and {FORMAT_OF_CONNECT_RULES}: use a newer version of Flotte"
+        "the backup has format version {0}, and this version reads 1, {FORMAT} and {FORMAT_OF_LEVEL_11}: use a newer version of Flotte"
     )]
     Newer(u32),
     /// The end marker is missing.
@@ -68,9 +68,9 @@ impl Encoder {
         Self::of_format(if newer_records == 0 { 1 } else { FORMAT })
     }
 
-    /// Begins a file in which a user or role has a rule for client ids.
-    pub fn with_connect_rules() -> Self {
-        Self::of_format(FORMAT_OF_CONNECT_RULES)
+    /// Begins a file in which a user or role has a rule for client ids, or a previous hash.
+    pub fn of_level_11() -> Self {
+        Self::of_format(FORMAT_OF_LEVEL_11)
     }
 
     fn of_format(format: u32) -> Self {
@@ -166,7 +166,7 @@ impl Decoder {
         match self.input.get(MAGIC.len()..end).map(|mut n| n.get_u32_le()) {
             None => Ok(false),
             Some(0) => Err(FileError::Foreign),
-            Some(format @ (..=FORMAT | FORMAT_OF_CONNECT_RULES)) => {
+            Some(format @ (..=FORMAT | FORMAT_OF_LEVEL_11)) => {
                 self.format = format;
                 self.consume(end);
                 self.next = Next::Head;

@@ -145,6 +145,18 @@ impl FeatureLevel {
     /// A queue counts the messages that the rules have denied.
     pub const DENIED_COUNTS: FeatureLevel = FeatureLevel(11);
 
+    /// Users and roles have versions, and a change of them or of a sink can have a precondition.
+    pub const PRECONDITIONS: FeatureLevel = FeatureLevel(11);
+
+    /// A user's replaced password can stay valid until the new one is used.
+    pub const PREVIOUS_HASHES: FeatureLevel = FeatureLevel(11);
+
+    /// Roles can change in one step with users.
+    pub const ROLES_IN_BATCHES: FeatureLevel = FeatureLevel(11);
+
+    /// The epochs of a new group begin at the time, so they are above those of a cluster that it replaces.
+    pub const TIMED_EPOCHS: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

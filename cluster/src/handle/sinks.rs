@@ -11,8 +11,8 @@ use flotte_cluster_steps::refused::Refused;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    AdvanceLane, ChangeSink, Enqueue, EnqueueReply, Publication, Purge, SinkCopies, SinkReply,
-    meta_command,
+    AdvanceLane, ChangeSink, Enqueue, EnqueueReply, Precondition, Publication, Purge, SinkCopies,
+    SinkReply, meta_command,
 };
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -62,9 +62,14 @@ impl Cluster {
     }
 
     /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
-    pub async fn change_sink(&self, change: Change) -> Result<Outcome, Refused> {
+    pub async fn change_sink(
+        &self,
+        change: Change,
+        precondition: Option<Precondition>,
+    ) -> Result<Outcome, Refused> {
         let command = meta_command::Command::ChangeSink(ChangeSink {
             change: Some(change),
+            precondition,
         });
         let reply = SinkReply::decode(self.commit_everywhere(command).await?);
         Ok(reply.map_err(|_| Refused::NotServing)?.outcome())

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use flotte_cluster_steps::refused::Refused;
-use flotte_cluster_users::{Change, ChangeUsers, Changed, Directory, Users, UsersReply};
+use flotte_cluster_users::{
+    Change, ChangeUsers, Changed, Directory, Precondition, Users, UsersReply,
+};
 use flotte_proto::meta_command::Command;
 use prost::Message as _;
 
@@ -35,9 +37,14 @@ impl Cluster {
     }
 
     /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
-    pub async fn change_users(&self, change: Change) -> Result<UsersReply, Refused> {
+    pub async fn change_users(
+        &self,
+        change: Change,
+        precondition: Option<Precondition>,
+    ) -> Result<UsersReply, Refused> {
         let command = Command::ChangeUsers(ChangeUsers {
             change: Some(change),
+            precondition,
             ..ChangeUsers::default()
         });
         let reply = self.commit_everywhere(command).await?;

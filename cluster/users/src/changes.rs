@@ -3,8 +3,8 @@
 use crate::check::ROLES_MAX;
 use crate::packed::PackedUser;
 use crate::{
-    Change, ChangeUsers, Outcome, RoleRecord, UserChange, UserRecord, Users, UsersReply,
-    role_memory, user_memory,
+    Change, ChangeUsers, Outcome, Precondition, RoleRecord, UsedHash, UserChange, UserChanges,
+    UserRecord, Users, UsersReply, previous, role_memory, user_memory,
 };
 
 /// Above this number, changed users are not reported by name.
@@ -38,12 +38,26 @@ impl Changed {
     }
 }
 
+/// Where a command stands in the log.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Place {
+    pub index: u64,
+    /// The feature level has versions. Below it, they are all 0.
+    pub has_versions: bool,
+}
+
+impl Place {
+    fn version(self) -> u64 {
+        if self.has_versions { self.index } else { 0 }
+    }
+}
+
 impl Users {
-    /// Applies a valid command at a log index. The users do not grow beyond `memory_max`.
+    /// Applies a valid command. The users do not grow beyond `memory_max`.
     pub fn apply(
         &mut self,
         command: ChangeUsers,
-        index: u64,
+        place: Place,
         memory_max: u64,
         changed: &mut Changed,
     ) -> UsersReply {
@@ -52,9 +66,25 @@ impl Users {
             change,
             only_new,
             restored_ms,
+            precondition,
         } = command;
+        if let Some(name) =
+            precondition.and_then(|expected| self.unexpected(change.as_ref()?, &expected))
+        {
+            let user = Some(UserRecord {
+                name,
+                ..UserRecord::default()
+            });
+            return UsersReply {
+                user,
+                ..reply(Outcome::PreconditionFailed)
+            };
+        }
         let stays = |known_ms: u64| only_new && !yields(known_ms, restored_ms);
         match change {
+            Some(Change::SetUsers(changes)) if !changes.roles.is_empty() => {
+                self.set_together(changes, place, memory_max, changed)
+            }
             Some(Change::SetUsers(mut changes)) => {
                 changes.users.retain(|user| {
                     !only_new
@@ -66,7 +96,7 @@ impl Users {
                     let former = self.user(&change.name);
                     UserRecord {
                         restored_ms,
-                        ..merged(former, change, index)
+                        ..merged(former, change, place)
                     }
                 });
                 self.set_users(users.collect(), room, changed)
@@ -87,16 +117,82 @@ impl Users {
                 reply(Outcome::Done)
             }
             Some(Change::SetRole(role)) => {
-                let rules = role.rules.or_else(|| Some(self.role(&role.name)?.rules));
+                let former = self.role(&role.name);
+                let rules = role
+                    .rules
+                    .or_else(|| Some(former.as_ref()?.rules.clone()))
+                    .unwrap_or_default();
+                let equal = former.filter(|former| former.rules == rules);
                 let role = RoleRecord {
                     name: role.name,
-                    rules: rules.unwrap_or_default(),
+                    rules,
+                    version: equal.map_or(place.version(), |former| former.version),
                     restored_ms,
                 };
                 self.set_role(role, room, changed)
             }
             Some(Change::RemoveRole(name)) => reply(self.remove_role(&name)),
+            Some(Change::UsedHashes(used)) => {
+                used.users
+                    .iter()
+                    .for_each(|used| self.end_older_hashes(used, place));
+                reply(Outcome::Done)
+            }
             None => reply(Outcome::NotFound),
+        }
+    }
+
+    /// Sets roles and then users. Nobody sees the state between them.
+    fn set_together(
+        &mut self,
+        mut changes: UserChanges,
+        place: Place,
+        memory_max: u64,
+        changed: &mut Changed,
+    ) -> UsersReply {
+        let (mut next, mut news, mut last) =
+            (self.clone(), Changed::default(), UsersReply::default());
+        let roles = std::mem::take(&mut changes.roles)
+            .into_iter()
+            .map(Change::SetRole);
+        for change in roles.chain([Change::SetUsers(changes)]) {
+            let command = ChangeUsers {
+                change: Some(change),
+                ..ChangeUsers::default()
+            };
+            last = next.apply(command, place, memory_max, &mut news);
+            if last.outcome() != Outcome::Done {
+                return last;
+            }
+        }
+        *self = next;
+        changed.add(news);
+        last
+    }
+
+    /// The name of the first user or role of a change that is not as expected.
+    fn unexpected(&self, change: &Change, expected: &Precondition) -> Option<String> {
+        let user = |name: &String| {
+            (!expected.holds(self.user(name).map(|user| user.version))).then(|| name.clone())
+        };
+        let role = |name: &String| {
+            (!expected.holds(self.role(name).map(|role| role.version))).then(|| name.clone())
+        };
+        match change {
+            Change::SetUsers(changes) => changes.users.iter().find_map(|one| user(&one.name)),
+            Change::RemoveUser(name) => user(name),
+            Change::SetRole(change) => role(&change.name),
+            Change::RemoveRole(name) => role(name),
+            Change::UsedHashes(_) => None,
+        }
+    }
+
+    fn end_older_hashes(&mut self, used: &UsedHash, place: Place) {
+        if let Some(mut user) = self.user(&used.name)
+            && previous::end_before(&mut user, &used.hash)
+        {
+            user.version = place.version();
+            self.insert_user(&user, PackedUser::new(&user));
         }
     }
 
@@ -177,26 +273,33 @@ pub fn yields(restored_ms: u64, backup_ms: u64) -> bool {
     (1..=backup_ms).contains(&restored_ms)
 }
 
-fn merged(former: Option<UserRecord>, change: UserChange, index: u64) -> UserRecord {
+/// A user that does not change keeps its version.
+fn merged(former: Option<UserRecord>, change: UserChange, place: Place) -> UserRecord {
     let former = former.unwrap_or_else(|| UserRecord {
         created_ms: change.created_ms,
-        epoch: index,
+        epoch: place.index,
         ..UserRecord::default()
     });
-    UserRecord {
+    let mut user = UserRecord {
+        previous_hashes: previous::after(&former, &change),
         name: change.name,
-        hash: change.hash.unwrap_or(former.hash),
+        hash: change.hash.unwrap_or_else(|| former.hash.clone()),
         disabled: change.disabled.unwrap_or(former.disabled),
-        roles: change.roles.map_or(former.roles, |roles| roles.names),
-        rules: change.rules.unwrap_or(former.rules),
-        created_ms: former.created_ms,
+        roles: change
+            .roles
+            .map_or_else(|| former.roles.clone(), |roles| roles.names),
+        rules: change.rules.unwrap_or_else(|| former.rules.clone()),
         epoch: if change.disabled == Some(true) {
-            index
+            place.index
         } else {
             former.epoch
         },
-        restored_ms: 0,
+        ..former
+    };
+    if user != former {
+        user.version = place.version();
     }
+    user
 }
 
 fn reply(outcome: Outcome) -> UsersReply {

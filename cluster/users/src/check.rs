@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Change, RoleRecord, UserChange, UserRecord};
+use crate::previous::PREVIOUS_MAX;
+use crate::{Change, RoleChange, RoleRecord, UserChange, UserRecord};
 
 /// The most users in one command.
 pub const BATCH_USERS_MAX: usize = 1_000;
@@ -11,7 +12,7 @@ pub const BATCH_USERS_MAX: usize = 1_000;
 pub const ROLES_MAX: usize = 10_000;
 const USER_ROLES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 1_024;
-const ROLE_NAME_BYTES_MAX: usize = 32;
+pub const ROLE_NAME_BYTES_MAX: usize = 32;
 const HASH_BYTES_MAX: usize = 4_096;
 const RULES_BYTES_MAX: usize = 64 << 10;
 
@@ -19,10 +20,16 @@ type Checked = Result<(), String>;
 
 pub fn command(change: &Change) -> Checked {
     match change {
-        Change::SetUsers(changes) => batch(&changes.users),
-        Change::SetRole(role) => role_name(&role.name).and(rules(role.rules())),
-        Change::RemoveUser(_) | Change::RemoveRole(_) => Ok(()),
+        Change::SetUsers(changes) => {
+            batch(&changes.users).and(changes.roles.iter().try_for_each(role_change))
+        }
+        Change::SetRole(role) => role_change(role),
+        Change::RemoveUser(_) | Change::RemoveRole(_) | Change::UsedHashes(_) => Ok(()),
     }
+}
+
+pub fn role_change(change: &RoleChange) -> Checked {
+    role_name(&change.name).and(rules(change.rules()))
 }
 
 pub fn user_change(change: &UserChange) -> Checked {
@@ -31,6 +38,11 @@ pub fn user_change(change: &UserChange) -> Checked {
 }
 
 pub fn user(user: &UserRecord) -> Checked {
+    if user.previous_hashes.len() > PREVIOUS_MAX {
+        return Err(format!(
+            "a user may have at most {PREVIOUS_MAX} previous hashes"
+        ));
+    }
     user_fields(&user.name, &user.hash, &user.roles).and(rules(&user.rules))
 }
 
@@ -73,7 +85,7 @@ fn batch(users: &[UserChange]) -> Checked {
     Ok(())
 }
 
-fn role_name(name: &str) -> Checked {
+pub fn role_name(name: &str) -> Checked {
     let is_plain =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
     if (1..=ROLE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
@@ -95,4 +107,13 @@ fn rules(text: &str) -> Checked {
 /// marks of a filter are escaped.
 pub fn has_connect_rule(rules: &str) -> bool {
     rules.contains(r#""action":"connect""#)
+}
+
+/// Tells whether a change is about previous hashes, which need feature level 11.
+pub fn has_previous_hashes(change: &Change) -> bool {
+    let has = |user: &UserChange| user.keep_previous.is_some() || !user.previous_hashes.is_empty();
+    match change {
+        Change::SetUsers(changes) => changes.users.iter().any(has),
+        change => matches!(change, Change::UsedHashes(_)),
+    }
 }

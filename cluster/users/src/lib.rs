@@ -4,6 +4,7 @@
 mod changes;
 pub mod check;
 mod packed;
+mod previous;
 #[cfg(test)]
 mod tests;
 pub mod topic_rules;
@@ -15,11 +16,13 @@ use flotte_mqtt::cow_map::CowMap;
 pub use flotte_proto::change_users::Change;
 pub use flotte_proto::users_reply::Outcome;
 pub use flotte_proto::{
-    ChangeUsers, RoleChange, RoleNames, RoleRecord, UserChange, UserChanges, UserRecord, UsersReply,
+    ChangeUsers, Precondition, RoleChange, RoleNames, RoleRecord, UsedHash, UsedHashes, UserChange,
+    UserChanges, UserRecord, UsersReply,
 };
 
-pub use changes::{Changed, yields};
+pub use changes::{Changed, Place, yields};
 use packed::PackedUser;
+pub use previous::hashes;
 
 /// The memory of a user or role besides its texts. Apply depends on it, so a change needs a feature level.
 const OVERHEAD_BYTES: usize = 96;
@@ -38,6 +41,7 @@ struct Role {
     /// How many users have the role.
     users: u64,
     restored_ms: u64,
+    version: u64,
 }
 
 /// A user and its roles at one moment.
@@ -188,6 +192,7 @@ impl Users {
                 rules,
                 users,
                 restored_ms: role.restored_ms,
+                version: role.version,
             },
         );
     }
@@ -196,7 +201,8 @@ impl Users {
 /// The estimated bytes of a user. Disabling does not change them, so it works at the limit.
 pub fn user_memory(user: &UserRecord) -> u64 {
     let roles: usize = user.roles.iter().map(|role| role.len() + 2).sum();
-    (user.name.len() + user.hash.len() + user.rules.len() + roles + OVERHEAD_BYTES) as u64
+    let hashes: usize = hashes(user).map(str::len).sum();
+    (user.name.len() + hashes + user.rules.len() + roles + OVERHEAD_BYTES) as u64
 }
 
 /// The estimated bytes of a role.
@@ -209,5 +215,6 @@ fn role_record((name, role): (&Arc<str>, &Role)) -> RoleRecord {
         name: name.to_string(),
         rules: role.rules.to_string(),
         restored_ms: role.restored_ms,
+        version: role.version,
     }
 }

@@ -9,6 +9,8 @@ struct Rig {
     index: u64,
     memory_max: Option<u64>,
     only_new: bool,
+    has_versions: bool,
+    precondition: Option<Precondition>,
     changed: Changed,
 }
 
@@ -20,16 +22,22 @@ impl Rig {
             change: Some(change),
             only_new: self.only_new,
             restored_ms: 0,
+            precondition: self.precondition.take(),
+        };
+        let place = Place {
+            index: self.index,
+            has_versions: self.has_versions,
         };
         let memory_max = self.memory_max.unwrap_or(u64::MAX);
         self.users
-            .apply(command, self.index, memory_max, &mut self.changed)
+            .apply(command, place, memory_max, &mut self.changed)
             .outcome()
     }
 
     fn set(&mut self, users: impl IntoIterator<Item = UserChange>) -> Outcome {
         self.apply(Change::SetUsers(UserChanges {
             users: Vec::from_iter(users),
+            roles: Vec::new(),
         }))
     }
 
@@ -169,4 +177,115 @@ fn a_page_follows_its_cursor_prefix_and_role() {
     assert_eq!(names("b", "b", None), "b1 ");
     assert_eq!(names("", "", Some("r")), "a b1 ");
     assert_eq!(names("", "", Some("x")), "");
+}
+
+#[test]
+fn a_precondition_is_decided_by_the_version_of_the_last_real_change() {
+    let mut rig = Rig {
+        has_versions: true,
+        ..Rig::default()
+    };
+    let absent = || {
+        Some(Precondition {
+            absent: true,
+            ..Precondition::default()
+        })
+    };
+    let at = |version| {
+        Some(Precondition {
+            versions: vec![version],
+            ..Precondition::default()
+        })
+    };
+    rig.set([user("a", &[])]);
+    rig.set_role("r", "old");
+    rig.set([user("a", &[])]);
+    rig.set_role("r", "old");
+
+    rig.precondition = absent();
+    assert_eq!(
+        rig.set([user("b", &[]), user("a", &["r"])]),
+        Outcome::PreconditionFailed
+    );
+    assert_eq!(rig.users.user_count(), 1);
+    for outcome in [Outcome::Done, Outcome::PreconditionFailed] {
+        rig.precondition = at(1);
+        assert_eq!(rig.set([user("a", &["r"])]), outcome);
+        rig.precondition = at(2);
+        assert_eq!(rig.set_role("r", "new"), outcome);
+    }
+    rig.precondition = at(1);
+    assert_eq!(
+        rig.apply(Change::RemoveUser("a".into())),
+        Outcome::PreconditionFailed
+    );
+    rig.precondition = at(0);
+    assert_eq!(rig.set([user("b", &[])]), Outcome::PreconditionFailed);
+}
+
+#[test]
+fn a_previous_hash_stays_until_a_newer_one_is_used_or_it_is_ended() {
+    // A digit is a login with the hash of that letter: 1 is a. A capital keeps the previous hashes, and `-` ends them.
+    for (steps, left) in [
+        ("aB", "ba"),
+        ("aB1", "ba"),
+        ("aB2", "b"),
+        ("aB-", "b"),
+        ("aBc", "c"),
+        ("aBb", "ba"),
+        ("aBCD", "dca"),
+        ("aBC2", "cb"),
+        ("aBA", "ab"),
+        ("aB4", "ba"),
+        ("A", "a"),
+    ] {
+        let mut rig = Rig::default();
+        for step in steps.chars() {
+            let name = String::from("u");
+            if let Some(place) = step.to_digit(10) {
+                let hash = char::from(b'`' + place as u8).into();
+                rig.apply(Change::UsedHashes(UsedHashes {
+                    users: vec![UsedHash { name, hash }],
+                }));
+                continue;
+            }
+            let hash = step
+                .is_alphabetic()
+                .then(|| step.to_ascii_lowercase().into());
+            let keep_previous = (!step.is_lowercase()).then_some(step != '-');
+            rig.set([UserChange {
+                name,
+                hash,
+                keep_previous,
+                ..UserChange::default()
+            }]);
+        }
+        let user = rig.users.user("u").unwrap();
+        assert_eq!(String::from_iter(hashes(&user)), left, "{steps}");
+        assert_eq!(rig.users.memory(), user_memory(&user));
+    }
+}
+
+#[test]
+fn the_roles_of_a_batch_change_with_its_users_or_not_at_all() {
+    let mut rig = Rig::default();
+    rig.set_role("r", "old");
+    for (held, outcome, rules) in [
+        ("none", Outcome::UnknownRole, "old"),
+        ("r", Outcome::Done, "new"),
+    ] {
+        let roles = vec![RoleChange {
+            name: "r".into(),
+            rules: Some("new".into()),
+        }];
+        assert_eq!(
+            rig.apply(Change::SetUsers(UserChanges {
+                users: vec![user("a", &[held])],
+                roles
+            })),
+            outcome
+        );
+        assert_eq!(rig.users.role("r").unwrap().rules, rules);
+        assert_eq!(rig.changed == Changed::All, outcome == Outcome::Done);
+    }
 }

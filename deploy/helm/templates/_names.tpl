@@ -21,9 +21,21 @@
 node.{{ include "flotte.name" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* Takes (list NAME SETTINGS). A pod sees a changed ConfigMap late, so the hash keeps the hook from applying former settings. */}}
-{{- define "flotte.sinkFile" -}}
-sink-{{ toJson . | sha256sum | trunc 16 }}.json
+{{/* The files for `flotte ctl apply`, by their labels. Each sink has its own, so that a bad one does not hold up the others. */}}
+{{- define "flotte.declared" -}}
+{{- $files := dict }}
+{{- range $sink, $settings := (.Values.sinks).declared }}
+{{- $_ := set $files (printf "sink-%s" $sink) (toRawJson (dict "sinks" (dict $sink $settings))) }}
+{{- end }}
+{{- with .Values.declared }}
+{{- $_ := set $files "declared" (toRawJson .) }}
+{{- end }}
+{{- toJson $files }}
+{{- end }}
+
+{{/* Takes the content. A pod sees a changed ConfigMap late, so the hash keeps the hook from applying former settings. */}}
+{{- define "flotte.declaredFile" -}}
+declared-{{ sha256sum . | trunc 16 }}.json
 {{- end }}
 
 {{- define "flotte.selector" -}}

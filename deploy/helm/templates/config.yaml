@@ -5,8 +5,8 @@ metadata:
 data:
   flotte.toml: |
     {{- include "flotte.config" (list . .Values.replicas) | nindent 4 }}
-  {{- range $sink, $settings := (.Values.sinks).declared }}
-  {{ include "flotte.sinkFile" (list $sink $settings) }}: {{ toRawJson $settings | quote }}
+  {{- range include "flotte.declared" . | fromJson }}
+  {{ include "flotte.declaredFile" . }}: {{ quote . }}
   {{- end }}
 {{- with .Values.auth.users }}
 ---

@@ -39,14 +39,14 @@ annotations:
 {{- $hooks = append $hooks $hook }}
 {{- end }}
 
-{{- with (.Values.sinks).declared }}
+{{- with include "flotte.declared" . | fromJson }}
 {{- /* A rollout reaches this pod last. Once it has the Secret of the sinks, all pods have. */}}
 {{- $pod := printf "%s-0" $name }}
 {{- $rules := list (dict "apiGroups" (list "") "resources" (list "pods/exec") "resourceNames" (list $pod) "verbs" (list "get" "create")) }}
-{{- $seconds := $.Values.sinks.timeoutSeconds | default 240 | int }}
+{{- $seconds := ($.Values.sinks).timeoutSeconds | default 240 | int }}
 {{- $args := list $pod "--timeout" (toString $seconds) }}
-{{- range $sink, $settings := . }}
-{{- $args = append $args (printf "--set=%s=/etc/flotte/config/%s" $sink (include "flotte.sinkFile" (list $sink $settings))) }}
+{{- range $label, $content := . }}
+{{- $args = append $args (printf "--apply=%s=/etc/flotte/config/%s" $label (include "flotte.declaredFile" $content)) }}
 {{- end }}
 {{- $hook := dict "name" "sinks" "events" "post-install,post-upgrade,post-rollback" "retries" 0 "seconds" (add $seconds 120) "args" $args "rules" $rules }}
 {{- $hooks = append $hooks $hook }}

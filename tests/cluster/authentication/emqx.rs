@@ -139,3 +139,25 @@ fn a_token_needs_no_sub_and_its_claims_can_be_tied_to_connect() {
         );
     }
 }
+
+#[test]
+fn a_token_may_have_its_expiry_as_text_and_several_audiences() {
+    let node = start(&format!(
+        "[auth.jwt]\ndialect = 'emqx'\nsecret_file = {:?}\nverify_claims.aud = 'mqtt'",
+        file(SECRET)
+    ));
+    for (exp, aud, expected) in [
+        ("99999999999", json!(["web", "mqtt"]), OK),
+        ("99999999999.5", json!("mqtt"), OK),
+        ("99999999999", json!(["web"]), BAD),
+        ("1000", json!("mqtt"), BAD),
+        ("inf", json!("mqtt"), BAD),
+    ] {
+        let token = token(json!({ "exp": exp, "aud": aud }));
+        assert_eq!(
+            block_on(code(&node, login("ann", &token))),
+            expected,
+            "{exp} {aud}"
+        );
+    }
+}

@@ -289,6 +289,23 @@ fn the_service_must_name_the_user_if_connect_and_certificate_differ() {
     assert_eq!(as_user("admin"), OK);
 }
 
+#[test]
+fn a_service_for_emqx_vouches_for_the_name_in_connect_if_it_gets_that_name() {
+    let service = Service::start(None);
+    service.always(allow());
+    for (body, expected) in [("", OK), ("body.name = '${cert_common_name}'", AWAY)] {
+        let listener =
+            "[[listener]]\nproxy_protocol = true\nproxies = ['127.0.0.1']\nproxy_identity = true";
+        let node = with(&service, &format!("dialect = 'emqx'\n{body}\n{listener}"));
+        let header = v2(b"\x20\0\x0b\x03\0\0\0\0\x22\0\x03ann");
+        assert_eq!(
+            block_on(code_from(&node, "127.0.0.1", &header, login("bob", "a"))),
+            expected,
+            "{body}"
+        );
+    }
+}
+
 async fn code_from(node: &Broker, address: &str, first: &[u8], packet: Connect) -> u8 {
     let mut client = Client::over(dial(address, node.mqtt(), first).await, Version::V5);
     client.send(packet).await;

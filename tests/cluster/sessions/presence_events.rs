@@ -112,7 +112,7 @@ fn events_and_sessions_agree_on_who_is_online() {
 }
 
 #[test]
-fn epochs_go_on_rising_after_a_restore() {
+fn epochs_go_on_rising_after_a_restore_and_in_a_new_cluster() {
     block_on(async {
         let [old, new] = ["old", "new"].map(|name| Launch::new(name).start());
         let visit = async |node: &Broker| {
@@ -123,11 +123,12 @@ fn epochs_go_on_rising_after_a_restore() {
             get(node, "sessions/d")["epoch"].as_u64().expect("a number")
         };
         let mut last = 0;
-        while last < 10 {
+        for _ in 0..10 {
             last = visit(&old).await;
         }
         restore(&new, &backup(&old));
         assert!(visit(&new).await > last);
+        assert!(visit(&Launch::new("empty").start()).await > last);
     });
 }
 

@@ -47,7 +47,7 @@ VARIANTS = {
     "gateway": example("snService"),
     "bridge": example("[[bridge]]"),
     "fleet": example("device_topics"),
-    "sinks": example("declared:"),
+    "sinks": example("existingSecret: sinks"),
     "autoscaled": example("autoscaling:"),
 }
 RENDERED = {name: render(values) for name, values in VARIANTS.items()}
@@ -245,11 +245,11 @@ class Chart(unittest.TestCase):
     def test_the_hook_for_sinks_cannot_read_former_settings_and_a_change_restarts_no_pod(self) -> None:
         def file_name(objects: dict) -> str:
             (container,) = objects["Job", "flotte-sinks"]["spec"]["template"]["spec"]["containers"]
-            return container["args"][-1].removeprefix("--set=hook=/etc/flotte/config/")
+            return container["args"][-1].removeprefix("--apply=sink-hook=/etc/flotte/config/")
 
         before, sinks = RENDERED["everything"], EVERYTHING["sinks"]
         files, settings = before["ConfigMap", "flotte-config"]["data"], sinks["declared"]["hook"]
-        self.assertEqual(json.loads(files[file_name(before)], parse_float=str), settings)
+        self.assertEqual(json.loads(files[file_name(before)], parse_float=str), {"sinks": {"hook": settings}})
         after = render(EVERYTHING | {"sinks": sinks | {"declared": {"hook": settings | {"qos0": True}}}})
         self.assertNotIn(file_name(after), files)
         self.assertEqual(workload(after), workload(before))

@@ -149,7 +149,9 @@ class Short(Case):
     def test_sinks_are_set_with_and_without_tokens_and_never_removed(self) -> None:
         release, certs = self.release, certificates()
         plain = {"topics": ["a/#"], "queue_max_bytes": 8 << 30, "http": {"url": f"http://{HOST}:9000"}}
-        release.upgrade({"replicas": 1, "sinks": {"declared": {"changed": plain, "kept": plain}}})
+        role = {"rules": [{"effect": "allow", "topics": ["a/%u"]}]}
+        release.upgrade({"replicas": 1, "sinks": {"declared": {"changed": plain, "kept": plain}}, "declared": {"roles": {"device": role}}})
+        self.assertEqual(release.ctl("roles")["items"], [role | {"name": "device"}])
         release.ctl("sinks", "pause", "changed")
 
         run(FLOTTE, "token", "new", WORKDIR / "viewers", "ops", "--role", "viewer")

@@ -26,9 +26,11 @@ export const steps = {
         await signIn(tab, tokens.viewer);
         await tab.sees("body", "bob · viewer", "plant/line-");
         for (const [path, params, ...names] of [
-            ["client", { id: "archiver" }, "Close connection", "Ban", "Start trace"],
+            ["client", { id: "archiver" }, "Close connection", "Purge session", "Ban", "Start trace"],
             ["bans", {}, "Add a ban"],
             ["users", {}, "Add a user"],
+            ["roles", {}, "Add a role"],
+            ["sinks", {}, "Add a sink"],
             ["topics", { topic: "config/gateway" }, "Delete"],
             ["publish", {}, "Publish"],
             ["nodes", {}, "Drain n1"],

@@ -44,19 +44,18 @@ export const steps = {
         await (await eventually("the client connects", () => connect(nodes[0], "new-pump", login))).endAsync();
     },
 
-    async "a sink shows its error, and is paused"({ open, nodes }) {
-        await nodes[0].api("sinks", "POST", { name: "hook", topics: ["sunk"], http: { url: `${nodes[0].url}none` } });
-        await nodes[0].api("publish", "POST", { topic: "sunk", payload: "1", qos: 1 });
+    async "a session is purged"({ open, nodes }) {
+        const client = await connect(nodes[1], "to-purge", { clean: false, properties: { sessionExpiryInterval: 600 } });
+        await client.subscribeAsync("purged", { qos: 1 });
+        await client.endAsync();
+        await nodes[0].api("publish", "POST", { topic: "purged", payload: "1", qos: 1 });
         const tab = await open();
-        await tab.go("sinks");
-        await tab.sees("tbody", /down/, /answers 404/);
-        await tab.assertFits();
-        await tab.assertAccessible();
-        await tab.press("Pause hook");
-        await tab.confirm("Pause");
-        await tab.sees("tbody", /paused/);
-        await nodes[0].api("sinks/hook", "DELETE");
-        await tab.sees("main", "No sinks");
+        await tab.go("client", { id: "to-purge" });
+        await tab.sees("main", "It is offline", /Backlog\s+1\b/);
+        await tab.press("Purge session");
+        await tab.sees("dialog", "deletes 1 queued message and 1 subscription");
+        await tab.confirm("Purge session");
+        await tab.sees("main", "has no session");
     },
 
     async "a message is published, traced, retained and deleted"({ open, nodes }) {

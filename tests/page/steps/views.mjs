@@ -16,6 +16,7 @@ const VIEWS = [
     ["why", { client: "control-room", topic: TEMPERATURE }, `control-room gets ${TEMPERATURE}`],
     ["subscriptions", {}, "archiver", "plant/#", "fleet/truck-12/command", "offline"],
     ["users", {}, "All users"],
+    ["roles", {}, "All roles"],
     ["bans", {}, "Active bans"],
     ["slow", {}, "archiver"],
     ["topics", { topic: "config/gateway" }, '"serial": 12345678901234567890', "firmware", /Content type\s+application\/json/, /unit\s+metric/],

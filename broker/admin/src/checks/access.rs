@@ -2,11 +2,16 @@
 
 use flotte_api::nodes::Finding;
 use flotte_auth::summary::UsersSummary;
+use flotte_auth::users::secret;
 use flotte_cluster::problem::{Kind, Problem};
+use flotte_cluster::users::Users;
 use flotte_core::state::Shared;
 use serde::{Deserialize, Serialize};
 
 use super::judgement::Judgement;
+
+/// So many slow hashes delay the logins after a failover.
+const MANY_PASSWORDS: usize = 1_000;
 
 /// What a node has in force.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +55,27 @@ fn lacks_cluster_users() -> Judgement {
         found,
         "add the table `[auth.cluster]` to its configuration, and restart it",
     )
+}
+
+/// Says that each node computes the slow hashes again, if that is so. Takes time linear in the users.
+pub(crate) fn unshared_logins(shared: &Shared) -> Option<Judgement> {
+    let cluster = shared.cluster();
+    if cluster.shares_logins() || cluster.other_up_nodes().is_empty() {
+        return None;
+    }
+    let stored = cluster.read_users(Users::clone).into_records();
+    let chosen = stored.filter(|user| !user.hash.is_empty() && !secret::is_hash(&user.hash));
+    let count = shared.auth.summary().count + chosen.take(MANY_PASSWORDS).count();
+    let found = "nodes share checked passwords only with TLS between them: after a failover, each such login needs a slow hash again";
+    match count {
+        0 => None,
+        1..MANY_PASSWORDS => Some(Judgement::ok("logins", found)),
+        _ => Some(Judgement::warn(
+            "logins",
+            found,
+            "set `cluster.tls`, or give the devices generated secrets",
+        )),
+    }
 }
 
 /// Compares each node with what most nodes have, so that the one that differs is blamed.

@@ -51,12 +51,23 @@ pub(super) enum Object {
     Sink,
 }
 
+impl Object {
+    pub(super) fn noun(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Role => "role",
+            Self::Sink => "sink",
+        }
+    }
+}
+
 pub(super) fn unknown(object: Object, name: &str) -> Response {
-    let (kind, noun) = match object {
-        Object::User => (ErrorKind::UnknownUser, "user"),
-        Object::Role => (ErrorKind::UnknownRole, "role"),
-        Object::Sink => (ErrorKind::UnknownSink, "sink"),
+    let kind = match object {
+        Object::User => ErrorKind::UnknownUser,
+        Object::Role => ErrorKind::UnknownRole,
+        Object::Sink => ErrorKind::UnknownSink,
     };
+    let noun = object.noun();
     let detail = format!("there is no {noun} {name:?}: `flotte ctl {noun}s` lists all");
     problem(StatusCode::NOT_FOUND, kind, &detail)
 }

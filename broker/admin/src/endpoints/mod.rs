@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 pub(crate) mod me;
 pub(crate) mod messages;
 pub(crate) mod monitoring;
+mod preconditions;
 pub(crate) mod sinks;
 pub(crate) mod sparkplug;
 pub(crate) mod users;

@@ -84,6 +84,8 @@ pub(super) fn users() -> Subject {
                 it.body::<SetUser>()
                     .answer::<User>(200, "The user was changed")
                     .answer::<User>(201, "The user is new")
+                    .tagged()
+                    .conditional()
                     .errors(OF_SETTING)
             },
         },
@@ -93,7 +95,7 @@ pub(super) fn users() -> Subject {
             summary: "One user",
             handler: buffered(users::show),
             access: Access::Viewer,
-            schema: |it| it.ok::<User>().errors(&[404]),
+            schema: |it| it.ok::<User>().tagged().errors(&[404]),
         },
         Route {
             request: "DELETE /users/{name}",
@@ -107,7 +109,7 @@ pub(super) fn users() -> Subject {
                     command: "users remove",
                 },
             ),
-            schema: |it| it.done().errors(OF_REMOVING),
+            schema: |it| it.done().conditional().errors(OF_REMOVING),
         },
         Route {
             request: "POST /user-batches",
@@ -124,6 +126,7 @@ pub(super) fn users() -> Subject {
             schema: |it| {
                 it.body::<UserBatch>()
                     .ok::<UserBatchResult>()
+                    .conditional()
                     .errors(OF_SETTING)
             },
         },
@@ -151,6 +154,8 @@ pub(super) fn users() -> Subject {
                 it.body::<SetRole>()
                     .answer::<UserRole>(200, "The role was changed")
                     .answer::<UserRole>(201, "The role is new")
+                    .tagged()
+                    .conditional()
                     .errors(OF_SETTING)
             },
         },
@@ -160,7 +165,7 @@ pub(super) fn users() -> Subject {
             summary: "One role",
             handler: buffered(roles::show),
             access: Access::Viewer,
-            schema: |it| it.ok::<UserRole>().errors(&[404]),
+            schema: |it| it.ok::<UserRole>().tagged().errors(&[404]),
         },
         Route {
             request: "DELETE /roles/{name}",
@@ -168,7 +173,7 @@ pub(super) fn users() -> Subject {
             summary: "Remove a role that no user has",
             handler: buffered(roles::remove),
             access: Access::Operator(Audit::Target, Cost::Free),
-            schema: |it| it.done().errors(OF_REMOVING),
+            schema: |it| it.done().conditional().errors(OF_REMOVING),
         },
         Route {
             request: "POST /access-costs",

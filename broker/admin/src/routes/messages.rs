@@ -161,7 +161,21 @@ pub(super) fn sinks() -> Subject {
                 it.body::<SinkSettings>()
                     .answer::<Sink>(200, "The sink was changed")
                     .answer::<Sink>(201, "The sink is new")
+                    .tagged()
+                    .conditional()
                     .errors(&[409, 503, 504, 507])
+            },
+        },
+        Route {
+            request: "POST /sink-checks",
+            id: "checkSink",
+            summary: "The settings that a change of a sink would lead to; nothing changes",
+            handler: buffered(sinks::change::check),
+            access: Access::Operator(Audit::Summary, Cost::Free),
+            schema: |it| {
+                it.body::<SinkSettings>()
+                    .ok::<SinkSettings>()
+                    .errors(&[409, 503])
             },
         },
         Route {
@@ -170,7 +184,7 @@ pub(super) fn sinks() -> Subject {
             summary: "One sink",
             handler: buffered(sinks::show),
             access: Access::Viewer,
-            schema: |it| it.ok::<Sink>().errors(&[404]),
+            schema: |it| it.ok::<Sink>().tagged().errors(&[404]),
         },
         Route {
             request: "DELETE /sinks/{name}",
@@ -184,7 +198,7 @@ pub(super) fn sinks() -> Subject {
                     command: "sinks remove",
                 },
             ),
-            schema: |it| it.done().errors(&[404, 409, 503, 504]),
+            schema: |it| it.done().conditional().errors(&[404, 409, 503, 504]),
         },
         Route {
             request: "POST /sinks/{name}/test",

@@ -31,6 +31,7 @@ pub use account::Account;
 pub(crate) use account::StoredRules;
 pub use file::AclFileError;
 pub use own_rules::OwnRules;
+pub use pattern::unfit_name;
 pub use rights::Rights;
 pub use rule::Refusal;
 pub use rules::{Granted, Publishers, Rules};

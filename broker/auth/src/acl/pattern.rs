@@ -170,6 +170,14 @@ impl Pattern {
     }
 }
 
+/// Warns of a user name that gets nothing from a filter with `%u`.
+pub fn unfit_name(user: &str) -> Option<String> {
+    let sign = user.chars().find(|sign| "/+#".contains(*sign))?;
+    Some(format!(
+        "the user name {user:?} has `{sign}`, so no topic filter with `%u` allows it anything"
+    ))
+}
+
 /// Returns whether the substituted values span several levels, or `None` if they disable the filter. Uses the cached traits
 /// instead of scanning the values, because a client can make them long.
 fn check(pieces: &[Piece], subject: &Names, effect: Effect, is_first: bool) -> Option<bool> {

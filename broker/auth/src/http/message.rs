@@ -20,6 +20,17 @@ pub(super) fn json(fields: &Value) -> Message {
     }
 }
 
+/// Whether an `allow` is about the name in CONNECT. A service for EMQX cannot name a user, so it means the name that it gets.
+pub(super) fn checks_name(config: &Config) -> bool {
+    let mut urls = config.http_url.iter();
+    config.http_dialect == Dialect::Emqx
+        && (config
+            .http_body
+            .as_ref()
+            .is_none_or(|body| body.has_username())
+            || urls.any(|url| url.uri().to_string().contains("${username}")))
+}
+
 /// `usual` has the fields of Flotte's own dialect. `None` if the password is not UTF-8, or a value does not fit into the address.
 pub(super) fn login(config: &Config, attempt: &Attempt<'_>, usual: &Value) -> Option<Message> {
     let field = |(name, text): (&str, &str)| {

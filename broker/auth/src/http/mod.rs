@@ -135,7 +135,7 @@ impl Http {
                 request["password_base64"] = json!(password.map(|bytes| STANDARD.encode(bytes)));
             }
         }
-        let default_user = default_user(attempt);
+        let default_user = default_user(attempt, message::checks_name(&self.config));
         let needs_user = default_user.err();
         let grant = match self.ask(login, attempt, &request, needs_user).await? {
             Answer::Allow(grant) => grant,
@@ -309,14 +309,18 @@ pub(super) fn is_outage(error: &AuthError) -> bool {
     matches!(error, AuthError::By { why: AWAY, .. })
 }
 
-/// The user of a client whose `allow` names none. The error says why the service must name one.
-fn default_user<'a>(attempt: &Attempt<'a>) -> Result<Option<&'a str>, &'static str> {
+/// The user of a client whose `allow` names none. The error says why the service must name one. `is_checked` says that an
+/// `allow` vouches for the name in CONNECT.
+fn default_user<'a>(
+    attempt: &Attempt<'a>,
+    is_checked: bool,
+) -> Result<Option<&'a str>, &'static str> {
     match (attempt.name(), attempt.certificate) {
         // A token must not become the user name, which is logged and replicated.
         (Some(name), certificate) if Token::is_in(name) => certificate
             .map(Some)
             .ok_or("the user name in CONNECT is a token"),
-        (Some(name), Some(certificate)) if name != certificate => {
+        (Some(name), Some(certificate)) if name != certificate && !is_checked => {
             Err("CONNECT and the certificate have different names")
         }
         (name, certificate) => Ok(name.or(certificate)),

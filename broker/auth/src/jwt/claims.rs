@@ -112,8 +112,11 @@ fn check_values<'a>(
     fact: &dyn Fn(Placeholder) -> Option<String>,
 ) -> Result<(), (&'static str, &'a str)> {
     for (name, wanted) in config.jwt_verify_claims.iter().flat_map(Templates::pairs) {
-        let given = claim(claims, name).and_then(Value::as_str);
-        if given.is_none() || given != Placeholder::fill(wanted, fact).as_deref() {
+        let given = match claim(claims, name) {
+            Some(Value::Array(audiences)) if name == "aud" => audiences.as_slice(),
+            one => one.map_or(&[][..], std::slice::from_ref),
+        };
+        if !Placeholder::fill(wanted, fact).is_some_and(|wanted| given.contains(&wanted.into())) {
             return Err((
                 "a claim of the token does not match `auth.jwt.verify_claims`",
                 name,
@@ -134,7 +137,14 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
 /// Returns when the token stops counting.
 fn check_time(config: &Config, claims: &Value, now_ms: u64) -> Result<Option<u64>, &'static str> {
     let time = |name: &str| {
-        let read = |value| time_from(value).ok_or("`exp` or `nbf` of the token is no number");
+        let read = |value: &Value| {
+            let text = value
+                .as_str()
+                .filter(|_| config.jwt_dialect == Dialect::Emqx);
+            let number = text.and_then(|text| text.parse().ok()).map(Value::Number);
+            time_from(number.as_ref().unwrap_or(value))
+                .ok_or("`exp` or `nbf` of the token is no number")
+        };
         claims.get(name).map(read).transpose()
     };
     let leeway_ms = u64::from(config.jwt_leeway_s) * 1_000;

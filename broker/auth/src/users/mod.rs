@@ -1,6 +1,7 @@
 //! Logins and rights of the users that the cluster stores. It only reads the node's replica.
 
 pub mod import;
+mod renewals;
 pub mod secret;
 mod verified;
 
@@ -8,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use flotte_cluster_users::check::ROLES_MAX;
-use flotte_cluster_users::{Directory, Entry, Users};
+use flotte_cluster_users::{Directory, Entry, UsedHashes, Users, hashes};
 use flotte_config::auth::Method;
 use flotte_mqtt::reason::ReasonCode;
 use foldhash::quality::RandomState;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::acl::{Account, Refusal, StoredRules};
 use crate::{AuthError, Authenticator, Hash, HashError, Identity, Proof, hash_new};
+use renewals::Renewals;
 use verified::Verified;
 
 /// The most that a CONNECT can carry.
@@ -29,6 +31,7 @@ pub(crate) struct ClusterUsers {
     /// The parsed rules of roles, which all their users share. Cleared if it holds many removed roles.
     roles: Mutex<HashMap<String, Arc<StoredRules>, RandomState>>,
     pub(crate) verified: Arc<Verified>,
+    renewals: Renewals,
 }
 
 /// Checks that a user could log in with this hash.
@@ -46,6 +49,7 @@ impl Authenticator {
         self.users = self.config.has_cluster_users().then(|| ClusterUsers {
             verified: Arc::new(Verified::new(Arc::clone(&directory))),
             roles: Mutex::default(),
+            renewals: Renewals::default(),
             directory,
         });
     }
@@ -58,6 +62,11 @@ impl Authenticator {
     /// The current state of a user, if the cluster stores it.
     pub fn account(&self, name: Option<&str>) -> Option<Arc<Account>> {
         self.users.as_ref()?.account(name?)
+    }
+
+    /// Waits for logins that end previous passwords. `None` if the node does not use the cluster's users.
+    pub async fn used_hashes(&self) -> Option<UsedHashes> {
+        Some(self.users.as_ref()?.renewals.take().await)
     }
 
     /// The number of users who have one password in the cluster, and another in the password file.
@@ -118,51 +127,76 @@ impl ClusterUsers {
     ) -> Result<Identity, AuthError> {
         let entry = self.directory.entry(name);
         let is_disabled = entry.as_ref().is_some_and(|entry| entry.user.disabled);
-        let mut entry = entry.filter(|_| !is_disabled);
-        let hash = entry.as_ref().map_or("", |entry| &entry.user.hash);
-        if !secret::verify(hash, password) {
-            let remembered = || self.verified.has(hash, password).then(|| name.into());
-            let verification = || {
-                let (name, hash, password) =
-                    (Arc::<str>::from(name), hash.to_owned(), password.to_vec());
-                let verified = Arc::clone(&self.verified);
-                move || {
-                    verify_slowly(&hash, &password).then(|| {
-                        verified.add(&name, &hash, &password);
-                        name
-                    })
-                }
-            };
-            entry = match auth
-                .verify_in_turn(name, from, remembered, verification)
-                .await
-            {
-                // The user may have changed meanwhile.
-                Ok(_) => self
-                    .directory
-                    .entry(name)
-                    .filter(|now| now.user.hash == hash),
-                Err(AuthError::BadCredentials) => None,
-                Err(error) => {
-                    return Err(AuthError::by(
-                        Method::Cluster,
-                        error.reason(),
-                        "unavailable",
-                    ));
-                }
-            };
-        }
-        let entry = entry.ok_or_else(|| {
+        let entry = entry.filter(|_| !is_disabled);
+        let valid = Vec::from_iter(entry.iter().flat_map(|entry| hashes(&entry.user)));
+        let secret = valid.iter().find(|hash| secret::verify(hash, password));
+        let accepted = match secret.map(|hash| Arc::<str>::from(*hash)) {
+            Some(hash) => entry.zip(Some(hash)),
+            None => {
+                self.check_password(auth, name, &valid, password, from)
+                    .await?
+            }
+        };
+        let (entry, used) = accepted.ok_or_else(|| {
             refusal(if is_disabled {
                 DISABLED
             } else {
                 "bad user name or password"
             })
         })?;
+        if entry
+            .user
+            .previous_hashes
+            .first()
+            .is_some_and(|oldest| **oldest != *used)
+        {
+            self.renewals.add(name, &used);
+        }
         Ok(Identity {
             account: Some(self.account_of(entry)),
             ..Identity::new(Some(name.into()), Proof::Cluster)
         })
+    }
+
+    /// Returns the user as it is after the check, and the hash that the password fits.
+    async fn check_password(
+        &self,
+        auth: &Authenticator,
+        name: &str,
+        valid: &[&str],
+        password: &[u8],
+        from: IpAddr,
+    ) -> Result<Option<(Entry, Arc<str>)>, AuthError> {
+        let remembered = || {
+            let known = valid.iter().find(|hash| self.verified.has(hash, password));
+            known.map(|hash| Arc::from(*hash))
+        };
+        let verification = || {
+            let (name, password) = (name.to_owned(), password.to_vec());
+            let valid = Vec::from_iter(valid.iter().map(|hash| Arc::<str>::from(*hash)));
+            let verified = Arc::clone(&self.verified);
+            move || {
+                verify_slowly(valid, &password).inspect(|hash| verified.add(&name, hash, &password))
+            }
+        };
+        match auth
+            .verify_in_turn(name, from, remembered, verification)
+            .await
+        {
+            // The user may have changed meanwhile.
+            Ok(used) => {
+                let now = self.directory.entry(name);
+                Ok(now
+                    .filter(|now| hashes(&now.user).any(|hash| *hash == *used))
+                    .zip(Some(used)))
+            }
+            Err(AuthError::BadCredentials) => Ok(None),
+            Err(error) => Err(AuthError::by(
+                Method::Cluster,
+                error.reason(),
+                "unavailable",
+            )),
+        }
     }
 
     /// Gives a client of any method the rights of its user, or refuses a disabled user.
@@ -244,13 +278,19 @@ fn role_rules(name: &str, text: Arc<str>) -> Arc<StoredRules> {
     StoredRules::new(text, |place| Refusal::Role(Arc::clone(&shown), place))
 }
 
-fn verify_slowly(hash: &str, password: &[u8]) -> bool {
-    let hash = Hash::parse(hash).ok();
-    let is_correct = hash.as_ref().is_some_and(|hash| hash.verify(password));
-    if !is_correct && hash.is_none_or(|hash| hash.is_cheap()) {
+/// Finds the hash that a password fits.
+fn verify_slowly(valid: Vec<Arc<str>>, password: &[u8]) -> Option<Arc<str>> {
+    let mut was_slow = false;
+    let found = valid.into_iter().find(|text| {
+        Hash::parse(text).is_ok_and(|hash| {
+            was_slow |= !hash.is_cheap();
+            hash.verify(password)
+        })
+    });
+    if found.is_none() && !was_slow {
         std::hint::black_box(hash_new(password).ok());
     }
-    is_correct
+    found
 }
 
 fn refusal(why: &'static str) -> AuthError {

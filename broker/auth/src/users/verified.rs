@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_users::Directory;
+use flotte_cluster_users::{Directory, hashes};
 use flotte_proto::{Login, LoginsRequest, LoginsResponse};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
@@ -78,7 +78,7 @@ impl Verified {
         LoginsResponse { logins, next }
     }
 
-    /// Caches a password that another node has verified against the user's current hash. Returns whether it is new.
+    /// Caches a password that another node has verified against a valid hash of the user. Returns whether it is new.
     pub(crate) fn learn(&self, login: &Login) -> bool {
         let (Some(entry), Ok(digest)) = (
             self.directory.entry(&login.user),
@@ -86,8 +86,10 @@ impl Verified {
         ) else {
             return false;
         };
-        let current = fingerprint(&entry.user.hash);
-        login.fingerprint[..] == current && self.insert(&login.user, current, digest)
+        let valid = hashes(&entry.user)
+            .map(fingerprint)
+            .find(|valid| login.fingerprint[..] == *valid);
+        valid.is_some_and(|valid| self.insert(&login.user, valid, digest))
     }
 
     fn insert(&self, name: &str, fingerprint: [u8; 32], digest: [u8; 32]) -> bool {

@@ -12,13 +12,14 @@ const NAME_CHARS_MIN: usize = 24;
 /// The usual width of the other columns.
 const OTHER_COLUMNS: usize = 64;
 
-/// The queues of offline sessions and shared subscriptions. Their names are cut to fit into `columns`.
+/// The queues of offline sessions, shared subscriptions and sinks. Their names are cut to fit into `columns`.
 pub(super) fn table(queues: &[Backlog], columns: usize) -> String {
     let mut table = Table::new(&[
         "QUEUE", "STATE", "DROPS/S", "BACKLOG", "LIMIT", "DROPPED", "FULL IN",
     ]);
     for queue in queues {
         let state = match (queue.shared, queue.connected) {
+            _ if queue.sink.is_some() => "sink",
             (false, _) => "offline",
             (true, false) => "no member",
             (true, true) => "shared",

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-const HEADINGS: [(&str, &str); 7] = [
+const HEADINGS: [(&str, &str); 8] = [
     ("Health", "status overview doctor ready health"),
     (
         "Clients",
@@ -13,6 +13,7 @@ const HEADINGS: [(&str, &str); 7] = [
         "Messages",
         "publish retained receivers routes why trace traces sinks bridges device-topics",
     ),
+    ("Settings in a file", "apply export"),
     (
         "Nodes",
         "nodes listeners certificates reload log drain rebalance",

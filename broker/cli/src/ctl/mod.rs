@@ -7,6 +7,7 @@ mod bans;
 mod bridges;
 mod cluster;
 mod costs;
+mod declared;
 mod device_topics;
 mod filters;
 pub mod help;
@@ -168,6 +169,10 @@ enum Command {
         #[command(subcommand)]
         command: Option<users::roles::RolesCommand>,
     },
+    /// Make roles, users, sinks and bans equal to a file. Checks the whole file first.
+    Apply(declared::Arguments),
+    /// Print roles, users, sinks and bans as YAML for `apply`. It has no passwords or secrets.
+    Export,
     /// Keep client identifiers, users or addresses out of the whole cluster.
     Bans {
         #[command(subcommand)]
@@ -306,6 +311,8 @@ impl Arguments {
             Command::Users { command } => return users::run(&api, self.json, command),
             Command::Sinks { command } => return sinks::run(&api, self.json, command),
             Command::Roles { command } => return users::roles::run(&api, self.json, command),
+            Command::Apply(arguments) => return arguments.run(&api, self.json),
+            Command::Export => return declared::export(&api, self.json),
             Command::Bans { command } => return bans::run(&api, self.json, command),
             Command::Join {
                 address,

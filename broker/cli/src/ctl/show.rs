@@ -91,7 +91,11 @@ pub fn receivers(receivers: &[Receiver]) -> String {
         table.push(vec![
             one.client_id.clone(),
             or_dash(one.node.as_deref()),
-            yes_or_no(one.connected),
+            match (&one.sink, one.connected) {
+                (Some(_), true) => "sink".into(),
+                (Some(_), false) => "paused sink".into(),
+                (None, connected) => yes_or_no(connected),
+            },
             or_dash(one.allowed.map(yes_or_no).as_deref()),
             one.qos.to_string(),
             one.filter.clone(),

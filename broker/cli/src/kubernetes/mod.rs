@@ -54,13 +54,16 @@ pub enum Command {
         #[arg(long)]
         autoscaled: bool,
     },
-    /// Create or change sinks through the node in a pod. Other sinks stay.
+    /// Create or change sinks, roles, users and bans through the node in a pod. Others stay.
     Sinks {
         /// The name of the pod.
         pod: String,
         /// A sink, and the file with its settings in that pod. Can be repeated.
         #[arg(long, value_name = "NAME=FILE", value_parser = sinks::name_and_file)]
         set: Vec<(String, String)>,
+        /// A name for the log, and a file for `ctl apply --merge` in that pod. Can be repeated.
+        #[arg(long, value_name = "NAME=FILE", value_parser = sinks::name_and_file)]
+        apply: Vec<(String, String)>,
         /// How long to try.
         #[arg(long, value_name = "SECONDS")]
         timeout: u32,
@@ -106,8 +109,19 @@ impl Command {
                 let limit = Duration::from_secs(timeout.into());
                 scale::prepare(&api, &set, replicas, sizing, limit)?;
             }
-            Self::Sinks { pod, set, timeout } => {
-                sinks::set(&api()?, &pod, set, Duration::from_secs(timeout.into()))?;
+            Self::Sinks {
+                pod,
+                set,
+                apply,
+                timeout,
+            } => {
+                sinks::set(
+                    &api()?,
+                    &pod,
+                    &set,
+                    &apply,
+                    Duration::from_secs(timeout.into()),
+                )?;
             }
             Self::Zone {
                 service,

@@ -1,4 +1,4 @@
-//! Sets the sinks that the chart declares, by running `flotte ctl` in a pod. It never removes a sink.
+//! Sets what the chart declares, by running `flotte ctl` in a pod. It never removes anything.
 
 use std::time::{Duration, Instant};
 
@@ -17,22 +17,29 @@ pub(super) fn name_and_file(text: &str) -> Result<(String, String), &'static str
 pub(super) fn set(
     api: &ApiServer,
     pod: &str,
-    mut sinks: Vec<(String, String)>,
+    sinks: &[(String, String)],
+    files: &[(String, String)],
     limit: Duration,
 ) -> Result<(), HookError> {
     let deadline = Instant::now() + limit;
+    let set = sinks
+        .iter()
+        .map(|(name, file)| (name, vec!["sinks", "set", "--file", file, "--", name]));
+    let applied = files
+        .iter()
+        .map(|(name, file)| (name, vec!["apply", "--merge", "--", file]));
+    let mut commands = Vec::from_iter(set.chain(applied));
     loop {
         let mut errors = Vec::new();
-        sinks.retain(|(name, file)| {
-            let words = ["sinks", "set", "--file", file.as_str(), "--", name.as_str()];
-            let result = api.ctl(pod, &words, ANSWER_TIMEOUT);
+        commands.retain(|(name, words)| {
+            let result = api.ctl(pod, words, ANSWER_TIMEOUT);
             match &result {
-                Ok(_) => note(format_args!("the sink {name} is set")),
-                Err(error) => errors.push(format!("sink {name}: {error}")),
+                Ok(_) => note(format_args!("{name} is set")),
+                Err(error) => errors.push(format!("{name}: {error}")),
             }
             result.is_err()
         });
-        if sinks.is_empty() {
+        if commands.is_empty() {
             return Ok(());
         }
         let errors = errors.join("; ");

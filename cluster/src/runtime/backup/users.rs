@@ -23,20 +23,22 @@ pub(super) fn records(users: Users) -> impl Iterator<Item = Record> {
     let roles = Vec::from_iter(users.roles("").map(|role| {
         Record::Role(RoleRecord {
             restored_ms: 0,
+            version: 0,
             ..role
         })
     }));
     roles.into_iter().chain(users.into_records().map(|user| {
         Record::User(UserRecord {
             restored_ms: 0,
+            version: 0,
             ..user
         })
     }))
 }
 
-pub(super) async fn have_connect_rules(users: &Users) -> bool {
+pub(super) async fn need_level_11(users: &Users) -> bool {
     for (at, record) in records(users.clone()).enumerate() {
-        if needs_connect_rules(&record) {
+        if needs_level_11(&record) {
             return true;
         }
         // There may be millions of users.
@@ -47,8 +49,10 @@ pub(super) async fn have_connect_rules(users: &Users) -> bool {
     false
 }
 
-fn needs_connect_rules(record: &Record) -> bool {
-    matches!(record, Record::Role(RoleRecord { rules, .. }) | Record::User(UserRecord { rules, .. }) if has_connect_rule(rules))
+/// `connect` rules and previous hashes came with the same level.
+fn needs_level_11(record: &Record) -> bool {
+    matches!(record, Record::User(user) if !user.previous_hashes.is_empty())
+        || matches!(record, Record::Role(RoleRecord { rules, .. }) | Record::User(UserRecord { rules, .. }) if has_connect_rule(rules))
 }
 
 /// Checks that the users and roles of a backup fit beside those of the cluster, and that it knows the sinks that follow them.
@@ -56,12 +60,11 @@ pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<
     let own = node.meta.read().users().clone();
     let (mut memory, mut roles) = (own.memory(), own.role_count());
     while let Some(record) = reader.next().await? {
-        if needs_connect_rules(&record)
-            && node.meta.read().feature_level() < FeatureLevel::CONNECT_RULES
+        if needs_level_11(&record) && node.meta.read().feature_level() < FeatureLevel::CONNECT_RULES
         {
             let level = FeatureLevel::CONNECT_RULES;
             return Err(Error::Users(format!(
-                "their `connect` rules need feature level {level}: upgrade all nodes first"
+                "their `connect` rules or previous passwords need feature level {level}: upgrade all nodes first"
             )));
         }
         match record {
@@ -164,6 +167,10 @@ fn change_of(
     backup_ms: u64,
     report: &mut OwnUsers,
 ) -> Option<UserChange> {
+    // A newer backup may know that a previous hash has ended.
+    let ends_previous = known
+        .as_ref()
+        .is_some_and(|known| !known.previous_hashes.is_empty());
     if let Some(known) = known {
         let is_equal =
             (&known.hash, &known.roles, &known.rules) == (&user.hash, &user.roles, &user.rules);
@@ -185,6 +192,8 @@ fn change_of(
         roles: Some(RoleNames { names: user.roles }),
         rules: Some(user.rules),
         created_ms: user.created_ms,
+        keep_previous: ends_previous.then_some(false),
+        previous_hashes: user.previous_hashes,
     })
 }
 
@@ -231,7 +240,11 @@ impl Batch<'_> {
         if users.is_empty() {
             return Ok(());
         }
-        self.commit(Change::SetUsers(UserChanges { users })).await
+        self.commit(Change::SetUsers(UserChanges {
+            users,
+            roles: Vec::new(),
+        }))
+        .await
     }
 
     async fn commit(&self, change: Change) -> Result<(), Error> {
@@ -247,6 +260,7 @@ impl Batch<'_> {
             change: Some(change),
             only_new: true,
             restored_ms: if is_marking { self.backup_ms } else { 0 },
+            precondition: None,
         });
         let (_, reply) =
             committed::<UsersReply>(GroupId::META, incarnation.proposers.meta(command)).await?;

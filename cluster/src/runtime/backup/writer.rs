@@ -65,8 +65,8 @@ pub async fn write_backup(
     let (users, others, retained) = writer.keeping(writer.capture()).await?;
     let (out, pieces) = mpsc::channel(PIECES);
     spawn(async move {
-        let mut encoder = if super::users::have_connect_rules(&users).await {
-            Encoder::with_connect_rules()
+        let mut encoder = if super::users::need_level_11(&users).await {
+            Encoder::of_level_11()
         } else {
             Encoder::new(users.role_count() + users.user_count() + others.len())
         };

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use flotte_cluster_backup::check;
 use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_sinks::{Change, Sink};
+use flotte_cluster_users::check::has_previous_hashes;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
-use flotte_proto::{Found, MetaCommand, Restore, restore};
+use flotte_proto::{ChangeSink, ChangeUsers, Found, MetaCommand, Restore, restore};
 use prost::Message;
 
 use super::ban::{Ban, BanTarget};
@@ -48,6 +49,22 @@ fn required_level(command: &Command) -> FeatureLevel {
         | Command::Draining(_)
         | Command::RetainPart(_) => FeatureLevel::FIRST,
         Command::SetGroupRoute(_) => FeatureLevel::DURABLE_SESSIONS,
+        Command::ChangeSink(ChangeSink {
+            precondition: Some(_),
+            ..
+        })
+        | Command::ChangeUsers(ChangeUsers {
+            precondition: Some(_),
+            ..
+        }) => FeatureLevel::PRECONDITIONS,
+        Command::ChangeUsers(ChangeUsers {
+            change: Some(change),
+            ..
+        }) if has_previous_hashes(change) => FeatureLevel::PREVIOUS_HASHES,
+        Command::ChangeUsers(ChangeUsers {
+            change: Some(flotte_cluster_users::Change::SetUsers(changes)),
+            ..
+        }) if !changes.roles.is_empty() => FeatureLevel::ROLES_IN_BATCHES,
         Command::ChangeSink(_)
         | Command::Restore(Restore {
             command: Some(restore::Command::Sink(_)),

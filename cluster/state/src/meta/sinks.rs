@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotte_cluster_sinks::{Outcome, Sinks};
+use flotte_cluster_sinks::{Change, Outcome, SinkRecord, Sinks};
 use flotte_proto::{ChangeSink, SinkReply};
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -38,10 +38,13 @@ impl MetaState {
         let outcome = if self.is_restoring() {
             Outcome::Restoring
         } else {
-            self.sinks.apply(
-                command.change.ok_or("ChangeSink without a change")?,
-                self.index,
-            )?
+            let change = command.change.ok_or("ChangeSink without a change")?;
+            let (Change::Set(SinkRecord { name, .. }) | Change::Remove(name)) = &change;
+            let version = self.sinks.get(name).map(|sink| sink.record.version);
+            match command.precondition {
+                Some(precondition) if !precondition.holds(version) => Outcome::Conflict,
+                _ => self.sinks.apply(change, self.index)?,
+            }
         };
         Ok(SinkReply {
             outcome: outcome.into(),

@@ -1,7 +1,8 @@
 //! Connects the users and roles to the meta group: their limit, and the news of their changes.
 
 use bytes::Bytes;
-use flotte_cluster_users::{ChangeUsers, Changed, Directory, Entry, Users};
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_users::{ChangeUsers, Changed, Directory, Entry, Place, Users};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -41,9 +42,13 @@ impl MetaState {
 
     pub(super) fn change_users(&mut self, command: ChangeUsers, effects: &mut Effects) -> Bytes {
         let memory_max = self.users_memory_max();
+        let place = Place {
+            index: self.index,
+            has_versions: self.feature_level() >= FeatureLevel::PRECONDITIONS,
+        };
         let reply = self
             .users
-            .apply(command, self.index, memory_max, &mut effects.users);
+            .apply(command, place, memory_max, &mut effects.users);
         reply.encode_to_vec().into()
     }
 }

@@ -7,11 +7,11 @@ use crate::authentication::{BAD, OK, code, login, wait_for};
 use crate::backup::{backup, restore, until_offline};
 use crate::common::{ctl, durable, publish_numbers};
 
-fn start() -> Broker {
+pub(super) fn start() -> Broker {
     with_users(Launch::new("one")).start()
 }
 
-fn run(node: &Broker, line: &str) -> (String, Option<i32>) {
+pub(super) fn run(node: &Broker, line: &str) -> (String, Option<i32>) {
     ctl(node.admin(), &Vec::from_iter(line.split(' ')))
 }
 
@@ -22,7 +22,7 @@ fn has_problem(node: &Broker, kind: &str) -> bool {
 }
 
 /// Leaves a durable session with 50 messages on the topic `id`.
-async fn leave_queue(node: &Broker, device: &Device, id: &str) {
+pub(super) async fn leave_queue(node: &Broker, device: &Device, id: &str) {
     let mut client = device.join(node, durable(Version::V5, id)).await;
     client.subscribe(id, 1).await;
     client.leave().await;

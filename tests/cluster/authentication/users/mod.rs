@@ -1,9 +1,11 @@
 //! The users and roles that the cluster stores. No test waits after a change: its answer means that every node obeys it.
 
 mod costs;
+mod declared;
 mod faults;
 mod import;
 mod logins;
+mod provisioning;
 mod rights;
 
 use flotte_tests::cluster::steady;

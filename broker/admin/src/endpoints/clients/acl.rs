@@ -8,7 +8,7 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use flotte_api::why::{AclAction, AclTestQuery};
-use flotte_auth::acl::{Granted, Refusal, Rules, Subject};
+use flotte_auth::acl::{Granted, Refusal, Rules, Subject, unfit_name};
 use flotte_cluster::wire::{AclDecision, AclTest, ClientsAsk};
 use flotte_core::router::qos_from;
 use flotte_core::state::Shared;
@@ -121,6 +121,7 @@ fn decide(shared: &Shared, who: &Subject, ask: &AclTest) -> Result<AclDecision, 
         });
     }
     let (allowed, rule) = decided.unwrap_or((true, Refusal::Default));
+    notes.extend(unfit_name(&ask.user).filter(|_| !allowed));
     Ok(AclDecision {
         allowed,
         rule: name(rule, who),

@@ -13,13 +13,16 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotte_api::page::Page;
 use flotte_api::subscriptions::{Receiver, ReceiversQuery, Subscription, SubscriptionsQuery};
 use flotte_cluster::handle::StoredClient;
+use flotte_cluster::sinks::PREFIX;
 use flotte_core::session::Session;
 use flotte_core::state::Shared;
+use flotte_mqtt::QoS;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
+use crate::endpoints::sinks::is_local;
 use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{self, First, Listed, Part, Window};
 use crate::{erased, queries};
@@ -63,6 +66,7 @@ pub(crate) async fn receivers(
     let page = paging::page(&context.shared, None, window, find).await;
     let receiver = |row: Row| Receiver {
         shared: row.subscription.filter.starts_with("$share/"),
+        sink: row.sink,
         client_id: row.subscription.client_id,
         node: row.subscription.node,
         filter: row.subscription.filter,
@@ -116,6 +120,8 @@ pub(crate) struct Row {
     connected: bool,
     /// Whether the client may receive the topic of the query.
     allowed: Option<bool>,
+    #[serde(default)]
+    sink: Option<String>,
 }
 
 impl Listed for Row {
@@ -187,6 +193,7 @@ impl<'a> Search<'a> {
                 .cluster()
                 .visit_offline(from, |stored| self.add_stored(stored));
         }
+        self.add_sinks();
         let (rows, end) = self.first.finish();
         Part::new(rows.into_iter(), end)
     }
@@ -227,6 +234,35 @@ impl<'a> Search<'a> {
         ControlFlow::Continue(())
     }
 
+    /// Sinks are receivers of a topic, but have no subscriptions.
+    fn add_sinks(&mut self) {
+        let Some(topic) = self
+            .topic
+            .as_ref()
+            .filter(|topic| !is_local(topic.as_str()))
+        else {
+            return;
+        };
+        for sink in self.shared.cluster().sinks() {
+            let (name, options) = (
+                &sink.record.name,
+                SubscribeOptions::with_qos(QoS::AtLeastOnce),
+            );
+            let row = sink
+                .filter_of(topic)
+                .and_then(|filter| self.row(&format!("{PREFIX}{name}"), filter.as_str(), options));
+            if let Some(row) = row {
+                let row = Row {
+                    connected: !sink.record.paused,
+                    allowed: Some(true),
+                    sink: Some(name.clone()),
+                    ..row
+                };
+                self.first.insert(row.key(), row);
+            }
+        }
+    }
+
     /// Breaks if neither this client nor a later one can be on the page.
     fn check_client(&self, id: &str) -> ControlFlow<()> {
         let is_asked = self.query.client.as_ref().is_none_or(|client| client == id);
@@ -257,6 +293,7 @@ impl<'a> Search<'a> {
                 node: None,
             },
             connected: false,
+            sink: None,
             allowed: self.shared.router.acl().rules().is_none().then_some(true),
         })
     }

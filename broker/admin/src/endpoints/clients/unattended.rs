@@ -1,4 +1,4 @@
-//! Ranks the queues that belong to no connection: those of offline durable sessions and of shared subscriptions. The leader of
+//! Ranks the queues that belong to no connection: those of offline durable sessions, shared subscriptions and sinks. The leader of
 //! each group ranks them, so each queue counts once.
 
 use std::cmp::Reverse;
@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use flotte_api::backlogs::Backlog;
 use flotte_api::clients::{NodeTotals, TopOrder};
+use flotte_cluster::sinks::{LaneId, PREFIX};
 
 use crate::backlogs::described;
 use crate::context::Context;
@@ -68,11 +69,15 @@ pub(super) fn rank(
     fitting(lanes.into_iter().chain(first)).0
 }
 
-/// Sorts the queues, worst first, and keeps `limit` of them. The lanes of a shared subscription count as one queue.
+/// Sorts the queues, worst first, and keeps `limit` of them. The lanes of a shared subscription or sink count as one queue.
 pub(super) fn keep_first(all: &mut Vec<Backlog>, by: TopOrder, limit: usize) {
-    erased::sort_by(all, |a, b| (a.shared, &a.name).cmp(&(b.shared, &b.name)));
+    all.iter_mut().for_each(name_after_sink);
+    erased::sort_by(all, |a, b| {
+        (a.shared, &a.sink, &a.name).cmp(&(b.shared, &b.sink, &b.name))
+    });
     all.dedup_by(|lane, sum| {
-        let is_same = lane.shared && sum.shared && lane.name == sum.name;
+        let is_same = (lane.shared || lane.sink.is_some())
+            && (lane.shared, &lane.sink, &lane.name) == (sum.shared, &sum.sink, &sum.name);
         if is_same {
             add_lane(sum, lane);
         }
@@ -81,6 +86,17 @@ pub(super) fn keep_first(all: &mut Vec<Backlog>, by: TopOrder, limit: usize) {
     let key = |one: &Backlog| Reverse(score_of(by, one));
     erased::sort_by(all, |a, b| (key(a), &a.name).cmp(&(key(b), &b.name)));
     all.truncate(limit);
+}
+
+fn name_after_sink(queue: &mut Backlog) {
+    if let Some(lane) = LaneId::parse(queue.name.as_bytes()) {
+        queue.sink = Some(lane.sink.to_owned());
+        queue.name = format!(
+            "{PREFIX}{}{}",
+            lane.sink,
+            lane.number.map_or("/dead", |_| "")
+        );
+    }
 }
 
 /// Each lane has its own limits, so these add up, too.

@@ -180,9 +180,10 @@ impl queries::Query for Examine {
         };
         let has_presence = shared.config.sys.presence;
         let shared = Arc::clone(shared);
-        let access = erased::spawn_blocking(move || Access::of(&shared))
-            .await
-            .ok();
+        let of_users =
+            erased::spawn_blocking(move || (Access::of(&shared), access::unshared_logins(&shared)));
+        let (access, logins) = of_users.await.ok().unzip();
+        judgements.extend(logins.flatten());
         Examination {
             build,
             judgements,

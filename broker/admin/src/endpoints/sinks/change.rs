@@ -6,10 +6,12 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use flotte_api::parse_errors::plain;
 use flotte_api::sinks::SinkSettings;
 use flotte_cluster::handle::{Refused, SinkLane};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::{Change, Outcome, SINKS_MAX, Sink, SinkRecord};
+use flotte_cluster::users::Precondition;
 use flotte_cluster::wire::AdvanceLane;
 use flotte_core::state::Shared;
 use flotte_sink::{Plan, settings_of, stored_form};
@@ -20,6 +22,7 @@ use serde_json::{Map, Value, json};
 use super::{LOCAL_TOPICS, describe, is_local, plan_of};
 use crate::context::Context;
 use crate::endpoints::changes::{Object, invalid, obstacle, unconfirmed, unknown};
+use crate::endpoints::preconditions::{Expected, failed, has_tags, tag};
 use crate::problem::{ErrorKind, problem};
 use crate::server::audit::Summary;
 
@@ -33,37 +36,34 @@ const ERROR_CHARS_MAX: usize = 1_000;
 
 pub(crate) async fn set(
     State(context): State<Context>,
+    Expected(precondition): Expected,
     Json(asked): Json<Map<String, Value>>,
 ) -> Result<Response, Response> {
     let shared = &context.shared;
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
-    let name = asked
-        .get("name")
-        .and_then(Value::as_str)
-        .ok_or_else(|| invalid("`name` must be a text"))?;
+    let name = name_of(&asked).map_err(invalid)?;
     for _ in 0..ATTEMPTS_MAX {
         let known = shared.cluster().sink(name);
-        let (sink, plan) = merge(shared, known.as_deref(), &asked)
-            .await
-            .map_err(|why| invalid(&cut(&why, ERROR_CHARS_MAX)))?;
-        obstacle(
-            shared,
-            "the settings of sinks that 0.6.0 has added",
-            plan.level(),
-        )
-        .map_or(Ok(()), Err)?;
-        if known
+        // The change names the version that it replaces, so this still holds when it is applied.
+        let version = known.as_ref().map(|known| known.record.version);
+        if let Some(expected) = precondition
             .as_ref()
-            .is_some_and(|known| known.record.lanes != sink.record.lanes)
+            .filter(|expected| !expected.holds(version))
         {
-            let detail = "`lanes` cannot be changed, because messages would pass each other: create another sink";
-            return Err(problem(
-                StatusCode::CONFLICT,
-                ErrorKind::LanesAreFixed,
-                detail,
-            ));
+            return Err(failed(Object::Sink, name, expected));
         }
-        if commit(shared, name, Change::Set(sink.record.clone())).await? == Outcome::Done {
+        let (sink, plan) = checked(shared, known.as_deref(), &asked).await?;
+        if commit(shared, name, Change::Set(sink.record.clone()), None).await? == Outcome::Done {
+            // Another change may have followed already. Its tag does not belong to this answer.
+            let stored = shared.cluster().sink(name).filter(|stored| {
+                has_tags(shared)
+                    && sink.record
+                        == SinkRecord {
+                            version: sink.record.version,
+                            ..stored.record.clone()
+                        }
+            });
+            let tag = tag(stored.map(|stored| stored.record.version));
             for_each_lane(shared, &sink, |lane| {
                 lane.advance(AdvanceLane {
                     limits: Some(plan.limits(&lane.id, shared.cluster().feature_level())),
@@ -74,7 +74,7 @@ pub(crate) async fn set(
             let status = known.map_or(StatusCode::CREATED, |_| StatusCode::OK);
             // A refused request is not logged, because its address may have a password.
             let summary = Extension(Summary(summary_of(&asked)));
-            return Ok((status, summary, Json(describe(shared, &sink).await)).into_response());
+            return Ok((status, tag, summary, Json(describe(shared, &sink).await)).into_response());
         }
     }
     Err(problem(
@@ -84,18 +84,79 @@ pub(crate) async fn set(
     ))
 }
 
+/// Answers with the settings that [`set`] would store.
+pub(crate) async fn check(
+    State(context): State<Context>,
+    Json(asked): Json<Map<String, Value>>,
+) -> Result<Response, Response> {
+    let known = context
+        .shared
+        .cluster()
+        .sink(name_of(&asked).map_err(invalid)?);
+    let (_, plan) = checked(&context.shared, known.as_deref(), &asked).await?;
+    Ok((Extension(Summary(summary_of(&asked))), Json(&plan.settings)).into_response())
+}
+
 pub(crate) async fn remove(
     State(context): State<Context>,
     Path(name): Path<String>,
+    Expected(precondition): Expected,
 ) -> Result<StatusCode, Response> {
     let shared = &context.shared;
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
     let known = shared.cluster().sink(&name);
-    commit(shared, &name, Change::Remove(name.clone())).await?;
+    if commit(
+        shared,
+        &name,
+        Change::Remove(name.clone()),
+        precondition.clone(),
+    )
+    .await?
+        == Outcome::Conflict
+    {
+        return Err(failed(
+            Object::Sink,
+            &name,
+            &precondition.unwrap_or_default(),
+        ));
+    }
     if let Some(sink) = known {
         for_each_lane(shared, &sink, SinkLane::purge).await;
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn name_of(asked: &Map<String, Value>) -> Result<&str, &'static str> {
+    asked
+        .get("name")
+        .and_then(Value::as_str)
+        .ok_or("`name` must be a text")
+}
+
+/// The sink after a request, if the cluster can take it.
+async fn checked(
+    shared: &Shared,
+    known: Option<&Sink>,
+    asked: &Map<String, Value>,
+) -> Result<(Sink, Plan), Response> {
+    let (sink, plan) = merge(shared, known, asked)
+        .await
+        .map_err(|why| invalid(&cut(&why, ERROR_CHARS_MAX)))?;
+    obstacle(
+        shared,
+        "the settings of sinks that 0.6.0 has added",
+        plan.level(),
+    )
+    .map_or(Ok(()), Err)?;
+    if known.is_some_and(|known| known.record.lanes != sink.record.lanes) {
+        let detail = "`lanes` cannot be changed, because messages would pass each other: create another sink";
+        return Err(problem(
+            StatusCode::CONFLICT,
+            ErrorKind::LanesAreFixed,
+            detail,
+        ));
+    }
+    Ok((sink, plan))
 }
 
 /// Lays a request over the known settings, and checks the result.
@@ -126,7 +187,7 @@ async fn merge(
         return Err(format!("`{target}`: use an object"));
     }
     let settings: SinkSettings = serde_path_to_error::deserialize(merged)
-        .map_err(|error| format!("`{}`: {}", error.path(), error.inner()))?;
+        .map_err(|error| format!("`{}`: {}", error.path(), plain(error.inner())))?;
     let plan = plan_of(shared, settings)?;
     let SinkSettings {
         name,
@@ -175,11 +236,16 @@ fn summary_of(asked: &Map<String, Value>) -> String {
     shown.to_string()
 }
 
-async fn commit(shared: &Shared, name: &str, change: Change) -> Result<Outcome, Response> {
+async fn commit(
+    shared: &Shared,
+    name: &str,
+    change: Change,
+    precondition: Option<Precondition>,
+) -> Result<Outcome, Response> {
     Err(
         match shared
             .cluster()
-            .change_sink(change)
+            .change_sink(change, precondition)
             .await
             .map_err(unconfirmed)?
         {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use flotte_api::page::{Page, PageQuery};
 use flotte_api::sinks::{self as api, SinkSettings, SinkTest};
@@ -22,6 +23,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::changes::{Object, unknown};
+use super::preconditions::{has_tags, tag};
 use crate::context::Context;
 use crate::queries;
 use state::describe;
@@ -52,9 +54,10 @@ pub(crate) async fn list(
 pub(crate) async fn show(
     State(context): State<Context>,
     Path(name): Path<String>,
-) -> Result<Json<api::Sink>, Response> {
+) -> Result<(HeaderMap, Json<api::Sink>), Response> {
     let sink = find(&context.shared, &name)?;
-    Ok(Json(describe(&context.shared, &sink).await))
+    let version = has_tags(&context.shared).then_some(sink.record.version);
+    Ok((tag(version), Json(describe(&context.shared, &sink).await)))
 }
 
 /// This node tests the target. The others check their files, because each of them may come to lead a lane.
@@ -106,7 +109,7 @@ impl queries::Query for CheckFiles {
 }
 
 /// Tells whether a topic, or all that a filter matches, holds the statistics of a node.
-fn is_local(text: &str) -> bool {
+pub(super) fn is_local(text: &str) -> bool {
     ["$SYS/broker/", "$SYS/cluster/"]
         .iter()
         .any(|start| text.starts_with(start))

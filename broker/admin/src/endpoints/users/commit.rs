@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::endpoints::changes::{
     Object, invalid, obstacle, unconfirmed, unconfirmed_because, unknown,
 };
+use crate::endpoints::preconditions::{self, Expected};
 use crate::problem::{ErrorKind, problem};
 use crate::queries::{self, Query};
 
@@ -40,7 +41,11 @@ impl Query for EnforceUsers {
     }
 }
 
-pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply, Response> {
+pub(super) async fn commit(
+    shared: &Shared,
+    change: Change,
+    Expected(precondition): Expected,
+) -> Result<UsersReply, Response> {
     check::command(&change).map_err(|why| invalid(&why))?;
     if let Some(obstacle) = obstacle(shared, "users and roles", FeatureLevel::USERS) {
         return Err(obstacle);
@@ -54,14 +59,27 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
     {
         return Err(obstacle);
     }
+    if check::has_previous_hashes(&change) {
+        obstacle(shared, "previous passwords", FeatureLevel::PREVIOUS_HASHES)
+            .map_or(Ok(()), Err)?;
+    }
+    if matches!(&change, Change::SetUsers(changes) if !changes.roles.is_empty()) {
+        obstacle(
+            shared,
+            "changes of roles and users in one step",
+            FeatureLevel::ROLES_IN_BATCHES,
+        )
+        .map_or(Ok(()), Err)?;
+    }
     let (object, name) = match &change {
         Change::RemoveUser(name) => (Object::User, name.clone()),
         Change::RemoveRole(name) => (Object::Role, name.clone()),
-        Change::SetUsers(_) | Change::SetRole(_) => (Object::User, String::new()),
+        Change::SetRole(role) => (Object::Role, role.name.clone()),
+        Change::SetUsers(_) | Change::UsedHashes(_) => (Object::User, String::new()),
     };
     let reply = shared
         .cluster()
-        .change_users(change)
+        .change_users(change, precondition.clone())
         .await
         .map_err(unconfirmed)?;
     // A repeat changes nothing, but waits too: the first attempt may not be enforced yet.
@@ -69,6 +87,10 @@ pub(super) async fn commit(shared: &Shared, change: Change) -> Result<UsersReply
     Err(match reply.outcome() {
         Outcome::Done => return Ok(reply),
         Outcome::NotFound => unknown(object, &name),
+        Outcome::PreconditionFailed => {
+            let name = reply.user.unwrap_or_default().name;
+            preconditions::failed(object, &name, &precondition.unwrap_or_default())
+        }
         Outcome::UnknownRole => {
             let role = reply.role.unwrap_or_default().name;
             invalid(&format!(
@@ -101,7 +123,7 @@ fn has_connect_rule(change: &Change) -> bool {
     match change {
         Change::SetUsers(changes) => changes.users.iter().any(|user| has(&user.rules)),
         Change::SetRole(role) => has(&role.rules),
-        Change::RemoveUser(_) | Change::RemoveRole(_) => false,
+        Change::RemoveUser(_) | Change::RemoveRole(_) | Change::UsedHashes(_) => false,
     }
 }
 

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
-use flotte_api::users::{AccessChange, AccessCosts};
+use flotte_api::users::{AccessChange, AccessCosts, SetRole, UserRights};
 use flotte_auth::acl::{Rules, Subject};
 use flotte_auth::users::Accounts;
 use flotte_cluster::users::{
-    Change, ChangeUsers, Changed, RoleChange, RoleNames, UserChange, UserChanges, Users, check,
+    Change, ChangeUsers, Changed, Place, RoleNames, UserChange, UserChanges, Users, check,
 };
 use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_core::router::qos_from;
@@ -22,7 +22,7 @@ use flotte_mqtt::{ClientId, QoS};
 use flotte_text::visible::cut;
 use serde::{Deserialize, Serialize};
 
-use super::stored_rules;
+use super::{roles, stored_rules};
 use crate::context::Context;
 use crate::endpoints::changes::invalid;
 use crate::endpoints::clients::{shares, stored_queues};
@@ -47,7 +47,7 @@ pub(crate) async fn costs(
         // Another method may know the name.
         Change::SetUsers(_) => true,
         Change::RemoveUser(name) => users.user(name).is_some(),
-        Change::RemoveRole(_) => false,
+        Change::RemoveRole(_) | Change::UsedHashes(_) => false,
     });
     if !may_matter {
         return Ok(Json(AccessCosts { costs: Vec::new() }));
@@ -77,22 +77,30 @@ pub(crate) async fn costs(
 }
 
 fn change_of(asked: &AccessChange) -> Result<Change, String> {
-    let rules = |rules: &Option<Vec<_>>| rules.clone().map(stored_rules).transpose();
-    let change = match (&asked.role, &asked.user, &asked.remove_user) {
-        (Some(role), None, None) => Change::SetRole(RoleChange {
-            name: role.name.clone(),
-            rules: rules(&role.rules)?,
-        }),
-        (None, Some(user), None) => Change::SetUsers(UserChanges {
-            users: vec![UserChange {
+    let set = |users: &[UserRights], roles: &[SetRole]| {
+        let users = users.iter().map(|user| {
+            Ok(UserChange {
                 name: user.name.clone(),
                 roles: user.roles.clone().map(|names| RoleNames { names }),
-                rules: rules(&user.rules)?,
+                rules: user.rules.clone().map(stored_rules).transpose()?,
                 ..UserChange::default()
-            }],
-        }),
-        (None, None, Some(name)) => Change::RemoveUser(name.clone()),
-        _ => return Err("give exactly one of `role`, `user` and `remove_user`".into()),
+            })
+        });
+        Ok::<_, String>(Change::SetUsers(UserChanges {
+            users: users.collect::<Result<_, String>>()?,
+            roles: roles
+                .iter()
+                .cloned()
+                .map(roles::change_of)
+                .collect::<Result<_, _>>()?,
+        }))
+    };
+    let change = match (&asked.role, &asked.user, &asked.remove_user, &asked.batch) {
+        (Some(role), None, None, None) => Change::SetRole(roles::change_of(role.clone())?),
+        (None, Some(user), None, None) => set(std::slice::from_ref(user), &[])?,
+        (None, None, Some(name), None) => Change::RemoveUser(name.clone()),
+        (None, None, None, Some(batch)) => set(&batch.items, &batch.roles)?,
+        _ => return Err("give exactly one of `role`, `user`, `remove_user` and `batch`".into()),
     };
     check::command(&change).map(|()| change)
 }
@@ -164,7 +172,9 @@ impl Harm {
             return harm;
         };
         let only = match &change {
-            Change::SetUsers(changes) => changes.users.first().map(|user| user.name.clone()),
+            Change::SetUsers(changes) if changes.roles.is_empty() => Some(BTreeSet::from_iter(
+                changes.users.iter().map(|user| user.name.clone()),
+            )),
             _ => None,
         };
         let before = cluster.read_users(Users::clone);
@@ -173,13 +183,13 @@ impl Harm {
             change: Some(change),
             ..ChangeUsers::default()
         };
-        after.apply(command, 0, u64::MAX, &mut Changed::default());
+        after.apply(command, Place::default(), u64::MAX, &mut Changed::default());
         let (mut before, mut after) = (Accounts::new(before), Accounts::new(after));
         let mut judge = |who: &Subject| {
             let name = who
                 .username
                 .as_deref()
-                .filter(|name| only.as_ref().is_none_or(|only| only == name))?;
+                .filter(|name| only.as_ref().is_none_or(|only| only.contains(*name)))?;
             let (before, after) = (before.of(name), after.of(name));
             (before != after).then(|| Rights {
                 rules: &rules,

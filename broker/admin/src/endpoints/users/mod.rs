@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::{FromRequest as _, Path, Query, Request, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use flotte_api::page::Page;
 use flotte_api::users::{Credential, SetUser, User, UserBatch, UserBatchResult, UsersQuery};
-use flotte_auth::acl::{OwnRules, Refusal};
+use flotte_auth::acl::{OwnRules, Refusal, unfit_name};
 use flotte_auth::users::{PASSWORD_BYTES_MAX, check_hash, secret};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::users::{
@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::endpoints::changes::{Object, invalid, unknown};
+use crate::endpoints::preconditions::{Expected, has_tags, tag};
 use crate::erased;
 use crate::problem::{ErrorKind, problem};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
@@ -74,45 +75,68 @@ pub(crate) async fn list(
 pub(crate) async fn show(
     State(context): State<Context>,
     Path(name): Path<String>,
-) -> Result<Json<User>, Response> {
+) -> Result<(HeaderMap, Json<User>), Response> {
+    let has_tags = has_tags(&context.shared);
     let user = context
         .shared
         .cluster()
         .read_users(|users| users.user(&name));
-    user.map(shown)
-        .map(Json)
-        .ok_or_else(|| unknown(Object::User, &name))
+    let user = user.ok_or_else(|| unknown(Object::User, &name))?;
+    Ok((tag(has_tags.then_some(user.version)), Json(shown(user))))
 }
 
-pub(crate) async fn set(State(context): State<Context>, Json(asked): Json<SetUser>) -> Response {
-    let summary = Summary(summary_of(&asked));
-    let answer = set_all(&context.shared, vec![asked])
-        .await
-        .map(|(reply, secrets)| {
-            let (status, secret) = (status_of(&reply), secrets.into_values().next());
-            (
-                status,
-                Json(User {
-                    secret,
-                    ..shown(reply.user.unwrap_or_default())
-                }),
-            )
-        });
+pub(crate) async fn set(
+    State(context): State<Context>,
+    expected: Expected,
+    Json(asked): Json<SetUser>,
+) -> Response {
+    let (summary, has_tags) = (Summary(summary_of(&asked)), has_tags(&context.shared));
+    let warning = unfit_name(&asked.name);
+    let answer = set_all(
+        &context.shared,
+        UserBatch {
+            items: vec![asked],
+            roles: Vec::new(),
+        },
+        expected,
+    )
+    .await
+    .map(|(reply, secrets)| {
+        let (status, secret) = (status_of(&reply), secrets.into_values().next());
+        let (warning, user) = (
+            warning.filter(|_| reply.created > 0),
+            reply.user.unwrap_or_default(),
+        );
+        (
+            status,
+            tag(has_tags.then_some(user.version)),
+            Json(User {
+                secret,
+                warning,
+                ..shown(user)
+            }),
+        )
+    });
     (Extension(summary), answer).into_response()
 }
 
-pub(crate) async fn set_batch(State(context): State<Context>, request: Request) -> Response {
-    let items = match tokio::time::timeout(UPLOAD_MAX, Json::from_request(request, &())).await {
-        Ok(Ok(Json(UserBatch { items }))) => items,
-        Ok(Err(rejection)) => return rejection.into_response(),
-        Err(_) => {
-            return problem(
-                StatusCode::REQUEST_TIMEOUT,
-                ErrorKind::InvalidRequest,
-                &format!("the body did not arrive within {UPLOAD_MAX:?}"),
-            );
-        }
-    };
+pub(crate) async fn set_batch(
+    State(context): State<Context>,
+    expected: Expected,
+    request: Request,
+) -> Response {
+    let UserBatch { items, roles } =
+        match tokio::time::timeout(UPLOAD_MAX, Json::from_request(request, &())).await {
+            Ok(Ok(Json(batch))) => batch,
+            Ok(Err(rejection)) => return rejection.into_response(),
+            Err(_) => {
+                return problem(
+                    StatusCode::REQUEST_TIMEOUT,
+                    ErrorKind::InvalidRequest,
+                    &format!("the body did not arrive within {UPLOAD_MAX:?}"),
+                );
+            }
+        };
     if items.len() > check::BATCH_USERS_MAX {
         return invalid(&format!(
             "`items` may have at most {} users",
@@ -128,16 +152,29 @@ pub(crate) async fn set_batch(State(context): State<Context>, request: Request) 
             detail,
         );
     }
+    if expected
+        .0
+        .as_ref()
+        .is_some_and(|expected| !expected.versions.is_empty())
+    {
+        return invalid("`If-Match` of a batch must be `*`: each user has a tag of its own");
+    }
+    let warning = items.iter().find_map(|user| unfit_name(&user.name));
     let count = items.len() as u64;
     let [first, last] = [items.first(), items.last()].map(|user| user.map(|user| &user.name));
-    let summary = Summary(json!({ "count": count, "first": first, "last": last }).to_string());
-    let answer = set_all(&context.shared, items)
+    let mut summary = json!({ "count": count, "first": first, "last": last });
+    if !roles.is_empty() {
+        summary["roles"] = json!(roles);
+    }
+    let summary = Summary(summary.to_string());
+    let answer = set_all(&context.shared, UserBatch { items, roles }, expected)
         .await
         .map(|(reply, secrets)| {
             Json(UserBatchResult {
                 created: reply.created,
                 changed: count - reply.created,
                 secrets,
+                warning,
             })
         });
     (Extension(summary), answer).into_response()
@@ -146,13 +183,24 @@ pub(crate) async fn set_batch(State(context): State<Context>, request: Request) 
 pub(crate) async fn remove(
     State(context): State<Context>,
     Path(name): Path<String>,
+    expected: Expected,
 ) -> Result<StatusCode, Response> {
-    commit(&context.shared, Change::RemoveUser(name)).await?;
+    commit(&context.shared, Change::RemoveUser(name), expected).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn set_all(shared: &Shared, items: Vec<SetUser>) -> Result<(UsersReply, Secrets), Response> {
+async fn set_all(
+    shared: &Shared,
+    UserBatch { items, roles }: UserBatch,
+    expected: Expected,
+) -> Result<(UsersReply, Secrets), Response> {
     let (mut users, mut passwords, mut secrets) = (Vec::new(), Vec::new(), Secrets::new());
+    let roles = (0..)
+        .zip(roles)
+        .map(|(at, role)| roles::change_of(role).map_err(|why| format!("roles[{at}]: {why}")));
+    let roles = roles
+        .collect::<Result<_, _>>()
+        .map_err(|why| invalid(&why))?;
     let is_alone = items.len() == 1;
     for (at, asked) in items.into_iter().enumerate() {
         passwords.extend(asked.password.clone().map(|password| (at, password)));
@@ -175,13 +223,26 @@ async fn set_all(shared: &Shared, items: Vec<SetUser>) -> Result<(UsersReply, Se
             })?);
     }
     Ok((
-        commit(shared, Change::SetUsers(UserChanges { users })).await?,
+        commit(
+            shared,
+            Change::SetUsers(UserChanges { users, roles }),
+            expected,
+        )
+        .await?,
         secrets,
     ))
 }
 
 /// Validates a request. The caller adds the hash of its password.
 fn change_of(asked: SetUser, secrets: &mut Secrets) -> Result<UserChange, String> {
+    let has_credential = asked.password.is_some()
+        || asked.password_hash.is_some()
+        || asked.generate_secret == Some(true);
+    if asked.keep_previous == Some(true) && !has_credential {
+        return Err(
+            "`keep_previous` needs `password`, `password_hash` or `generate_secret`".into(),
+        );
+    }
     let hash = match (
         asked.password,
         asked.password_hash,
@@ -215,6 +276,8 @@ fn change_of(asked: SetUser, secrets: &mut Secrets) -> Result<UserChange, String
         roles: asked.roles.map(|names| RoleNames { names }),
         rules: asked.rules.map(stored_rules).transpose()?,
         created_ms: wall_ms(),
+        keep_previous: asked.keep_previous,
+        previous_hashes: Vec::new(),
     };
     check::user_change(&change).map(|()| change)
 }
@@ -274,10 +337,12 @@ fn shown(user: UserRecord) -> User {
             hash if secret::is_hash(hash) => Credential::Secret,
             _ => Credential::Password,
         },
+        keeps_previous: !user.previous_hashes.is_empty(),
         disabled: user.disabled,
         roles: user.roles,
         rules: serde_json::from_str(&user.rules).unwrap_or_default(),
         created_at: rfc3339(user.created_ms),
         secret: None,
+        warning: None,
     }
 }

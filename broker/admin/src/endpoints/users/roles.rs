@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use flotte_api::page::{Page, PageQuery};
 use flotte_api::users::{SetRole, UserRole};
@@ -12,6 +12,7 @@ use super::commit::commit;
 use super::{page_of, status_of, stored_rules};
 use crate::context::Context;
 use crate::endpoints::changes::{Object, invalid, unknown};
+use crate::endpoints::preconditions::{Expected, has_tags, tag};
 use crate::queries::paging::{LIMIT, LIMIT_MAX};
 
 pub(crate) async fn list(
@@ -34,45 +35,46 @@ pub(crate) async fn list(
 pub(crate) async fn show(
     State(context): State<Context>,
     Path(name): Path<String>,
-) -> Result<Json<UserRole>, Response> {
+) -> Result<(HeaderMap, Json<UserRole>), Response> {
+    let has_tags = has_tags(&context.shared);
     let role = context
         .shared
         .cluster()
         .read_users(|users| users.role(&name));
-    role.map(shown)
-        .map(Json)
-        .ok_or_else(|| unknown(Object::Role, &name))
+    let role = role.ok_or_else(|| unknown(Object::Role, &name))?;
+    Ok((tag(has_tags.then_some(role.version)), Json(shown(role))))
 }
 
 pub(crate) async fn set(
     State(context): State<Context>,
+    expected: Expected,
     Json(asked): Json<SetRole>,
-) -> Result<(StatusCode, Json<UserRole>), Response> {
-    let rules = asked
-        .rules
-        .map(stored_rules)
-        .transpose()
-        .map_err(|why| invalid(&why))?;
-    let reply = commit(
-        &context.shared,
-        Change::SetRole(RoleChange {
-            name: asked.name,
-            rules,
-        }),
-    )
-    .await?;
+) -> Result<(StatusCode, HeaderMap, Json<UserRole>), Response> {
+    let has_tags = has_tags(&context.shared);
+    let change = Change::SetRole(change_of(asked).map_err(|why| invalid(&why))?);
+    let reply = commit(&context.shared, change, expected).await?;
+    let (status, role) = (status_of(&reply), reply.role.unwrap_or_default());
     Ok((
-        status_of(&reply),
-        Json(shown(reply.role.unwrap_or_default())),
+        status,
+        tag(has_tags.then_some(role.version)),
+        Json(shown(role)),
     ))
 }
 
 pub(crate) async fn remove(
     State(context): State<Context>,
     Path(name): Path<String>,
+    expected: Expected,
 ) -> Result<StatusCode, Response> {
-    commit(&context.shared, Change::RemoveRole(name)).await?;
+    commit(&context.shared, Change::RemoveRole(name), expected).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) fn change_of(asked: SetRole) -> Result<RoleChange, String> {
+    Ok(RoleChange {
+        name: asked.name,
+        rules: asked.rules.map(stored_rules).transpose()?,
+    })
 }
 
 fn shown(role: RoleRecord) -> UserRole {

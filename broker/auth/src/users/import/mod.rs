@@ -1,5 +1,6 @@
-//! Reads users from a password file, a CSV table or a list of names. It does no IO, and its errors quote no credential.
+//! Reads users from a password file, a CSV table, a list of names, or the JSON file of Mosquitto. It does no IO, and its errors quote no credential.
 
+pub mod dynamic_security;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -9,6 +10,7 @@ pub use flotte_cluster_users::check::BATCH_USERS_MAX;
 use flotte_text::text_file;
 use foldhash::quality::RandomState;
 use hashbrown::HashMap;
+use serde_json::Value;
 
 use super::{PASSWORD_BYTES_MAX, check_hash};
 use crate::problem::{Problem, Problems};
@@ -17,12 +19,14 @@ pub use table::secrets_table;
 /// One user of a file. What is `None` stays as it is. It holds secrets, so it has no `Debug`.
 #[derive(Default, PartialEq, Eq)]
 pub struct Row {
+    /// 0 in a JSON file.
     pub line: usize,
     pub name: String,
     pub password: Option<String>,
     pub hash: Option<String>,
     pub disabled: Option<bool>,
     pub roles: Option<Vec<String>>,
+    pub rules: Option<Vec<Value>>,
     /// `is_superuser` is false.
     pub is_no_superuser: bool,
 }
@@ -49,6 +53,10 @@ pub struct Import {
     pub rows: Vec<Row>,
     /// The titles of the columns that mean nothing here.
     pub ignored: Vec<String>,
+    /// The roles that the file defines, with their rules.
+    pub roles: Vec<(String, Vec<Value>)>,
+    /// What works differently here, or not at all.
+    pub warnings: Vec<String>,
 }
 
 /// Reads a whole file whose lines end with `\n`. The error has its first few bad lines.
@@ -56,7 +64,7 @@ pub fn parse(text: &str, options: &Options) -> Result<Import, Vec<Problem>> {
     let mut problems = Problems::default();
     let import = table::parse(text, options, &mut problems).unwrap_or_else(|| Import {
         rows: lines(text, options, &mut problems),
-        ignored: Vec::new(),
+        ..Import::default()
     });
     let mut seen = HashMap::with_capacity_and_hasher(import.rows.len(), RandomState::default());
     for row in &import.rows {

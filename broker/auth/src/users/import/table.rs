@@ -232,6 +232,7 @@ impl Head {
             hash,
             disabled: flag(cell(Column::Disabled), "disabled")?,
             roles,
+            rules: None,
             is_no_superuser: is_superuser == Some(false),
         })
     }

@@ -90,6 +90,6 @@ fn unknown(error: CtlError) -> Vec<String> {
 }
 
 /// As in "1 message" and "2 messages".
-fn counted(count: u64, thing: &str) -> String {
+pub(super) fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }

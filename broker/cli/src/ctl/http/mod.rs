@@ -203,14 +203,31 @@ impl Api {
         body: &Value,
         limit: Duration,
     ) -> Result<T, CtlError> {
-        self.parse(&self.post_text(path, body, limit)?)
+        self.send(self.request("POST", path), body, limit)
     }
 
-    fn post_text(&self, path: &str, body: &Value, limit: Duration) -> Result<String, CtlError> {
-        let request = self
-            .request("POST", path)
-            .header("Content-Type", "application/json");
-        self.accepted(self.fetch(request, body.to_string().into(), limit)?)
+    /// Like `post_within`, but it fails if the object exists.
+    pub fn create<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &Value,
+        limit: Duration,
+    ) -> Result<T, CtlError> {
+        self.send(
+            self.request("POST", path).header("If-None-Match", "*"),
+            body,
+            limit,
+        )
+    }
+
+    fn send<T: DeserializeOwned>(
+        &self,
+        request: request::Builder,
+        body: &Value,
+        limit: Duration,
+    ) -> Result<T, CtlError> {
+        let request = request.header("Content-Type", "application/json");
+        self.parse(&self.accepted(self.fetch(request, body.to_string().into(), limit)?)?)
     }
 
     /// `DELETE /api/v1{path}`.

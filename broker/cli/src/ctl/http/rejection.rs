@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use flotte_api::problem::Problem;
+use flotte_api::problem::{ErrorKind, Problem};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -35,6 +35,11 @@ impl Rejection {
     /// Whether the status is 4xx.
     pub(crate) fn is_of_caller(&self) -> bool {
         matches!(self.document["status"].as_u64(), Some(400..500))
+    }
+
+    /// Whether the node finds the content of the request invalid.
+    pub(crate) fn is_of_request(&self) -> bool {
+        self.document["status"] == 400 || self.document["kind"] == json!(ErrorKind::LanesAreFixed)
     }
 
     /// The response that a node would give to a request that is too large to send.

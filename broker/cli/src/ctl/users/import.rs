@@ -11,9 +11,13 @@ use clap::{Args, ValueEnum};
 use flotte_api::Exit;
 use flotte_api::output::note;
 use flotte_api::page::Page;
-use flotte_api::users::{Credential, SetUser, User, UserBatch, UserBatchResult};
-use flotte_auth::users::import::{self, BATCH_USERS_MAX, Options, Row, SaltPosition};
+use flotte_api::users::{Credential, SetRole, SetUser, User, UserBatch, UserBatchResult, UserRole};
+use flotte_auth::acl::unfit_name;
+use flotte_auth::users::import::{
+    self, BATCH_USERS_MAX, Import, Options, Row, SaltPosition, dynamic_security,
+};
 use flotte_text::text_file;
+use flotte_text::visible::Visible;
 use serde_json::{Value, json};
 
 use super::{CHANGE_MAX, bad_file};
@@ -30,7 +34,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct ImportArguments {
-    /// Lines of `user:hash`, or CSV with the titles name, password, password_hash, secret, roles and disabled.
+    /// Lines of `user:hash`; CSV with the titles name, password, password_hash, secret, roles and disabled; or dynamic-security.json.
     file: PathBuf,
     /// A role for each user, after those in the file; may be repeated. Together they replace the user's roles.
     #[arg(long)]
@@ -78,9 +82,21 @@ impl ImportArguments {
             allows_list: false,
             superuser_role: self.superuser_role,
         };
-        let mut rows = read(api, &self.file, &options, &self.role)?;
+        let Import {
+            mut rows, roles, ..
+        } = read(api, &self.file, &options, &self.role)?;
         demote(api, &mut rows, options.superuser_role.as_deref())?;
-        self.consent.check(lost_roles(api, &rows))?;
+        let roles = Vec::from_iter(roles.into_iter().map(|(name, rules)| SetRole {
+            name,
+            rules: Some(rules),
+        }));
+        self.consent.check(
+            replaced_roles(api, &roles)
+                .and_then(|costs| Ok([costs, lost_roles(api, &rows)?].concat())),
+        )?;
+        for role in &roles {
+            api.post_within::<Value>("/roles", &json!(role), CHANGE_MAX)?;
+        }
         send(api, json, rows, "run the command again")
     }
 }
@@ -91,7 +107,15 @@ impl GenerateArguments {
             allows_list: true,
             ..Options::default()
         };
-        let mut rows = read(api, &self.names, &options, &self.role)?;
+        let Import {
+            mut rows, roles, ..
+        } = read(api, &self.names, &options, &self.role)?;
+        if !roles.is_empty() {
+            return Err(bad_file(
+                &self.names,
+                "the file defines roles: use `flotte ctl users import`",
+            ));
+        }
         if let Some(row) = rows
             .iter()
             .find(|row| row.password.is_some() || row.hash.is_some())
@@ -132,21 +156,27 @@ fn read(
     path: &Path,
     options: &Options,
     more_roles: &[String],
-) -> Result<Vec<Row>, CtlError> {
+) -> Result<Import, CtlError> {
     // A large file takes seconds, so find a wrong address or token first.
     api.get::<Value>("/roles", &[("limit", "1")])?;
     let text = text_file::read(path, FILE_BYTES_MAX).map_err(|error| bad_file(path, error))?;
-    let mut import = import::parse(&text, options).map_err(|problems| {
-        let lines = Vec::from_iter(problems.iter().map(ToString::to_string));
-        bad_file(path, lines.join("; ") + "; nothing was changed")
-    })?;
+    let import = if dynamic_security::is_meant(&text) {
+        dynamic_security::parse(&text)
+    } else {
+        import::parse(&text, options)
+            .map_err(|problems| Vec::from_iter(problems.iter().map(ToString::to_string)).join("; "))
+    };
+    let mut import = import.map_err(|why| bad_file(path, why + "; nothing was changed"))?;
     if import.rows.is_empty() {
         return Err(bad_file(path, "the file has no user"));
     }
     for title in &import.ignored {
         note(format_args!("warning: the column {title:?} is ignored"));
     }
-    let mut known = BTreeSet::new();
+    for warning in &import.warnings {
+        note(format_args!("warning: {}", Visible(warning)));
+    }
+    let mut known = BTreeSet::from_iter(import.roles.iter().map(|(name, _)| name.clone()));
     for row in &mut import.rows {
         for role in more_roles {
             let roles = row.roles.get_or_insert_default();
@@ -168,7 +198,7 @@ fn read(
                 })?;
         }
     }
-    Ok(import.rows)
+    Ok(import)
 }
 
 /// Takes the role of superusers from the users whose rows say that they are none. Their other roles stay.
@@ -206,6 +236,47 @@ fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(
     Ok(())
 }
 
+/// The roles of a file replace those of the same name.
+fn replaced_roles(api: &Api, roles: &[SetRole]) -> Costs {
+    let mut costs = Vec::new();
+    for SetRole { name, rules } in roles {
+        match api.get::<UserRole>(&format!("/roles/{name}"), &[]) {
+            Ok(known) if Some(&known.rules) != rules.as_ref() => costs.push(format!(
+                "the role {name} exists, and gets the rules of the file"
+            )),
+            Ok(_) | Err(CtlError::Unknown(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(costs)
+}
+
+/// Warns of users that cannot do what the file may promise. Returns how many end without a credential.
+fn warn_of_rows(api: &Api, rows: &[Row]) -> Result<usize, CtlError> {
+    let mut unfit = rows.iter().filter_map(|row| unfit_name(&row.name));
+    if let Some(first) = unfit.next() {
+        note(format_args!(
+            "warning: {first} (such names: {})",
+            1 + unfit.count()
+        ));
+    }
+    let bare = rows
+        .iter()
+        .filter(|row| row.password.is_none() && row.hash.is_none());
+    let mut bare = BTreeSet::from_iter(bare.map(|row| row.name.as_str()));
+    let known = stored(api, bare.clone(), |user| {
+        user.credential != Credential::None
+    })?;
+    bare.retain(|name| !known.contains_key(*name));
+    if let Some(first) = bare.first() {
+        note(format_args!(
+            "warning: users without a password or secret: {}, such as {first:?}. They can log in only by another method",
+            bare.len()
+        ));
+    }
+    Ok(bare.len())
+}
+
 /// The roles of a row replace those of its user.
 fn lost_roles(api: &Api, rows: &[Row]) -> Costs {
     let names = rows
@@ -229,10 +300,11 @@ fn lost_roles(api: &Api, rows: &[Row]) -> Costs {
 }
 
 fn bad_row(path: &Path, row: &Row, why: &str) -> CtlError {
-    bad_file(
-        path,
-        format!("line {}: {why}; nothing was changed", row.line),
-    )
+    let place = match row.line {
+        0 => format!("the client {:?}", row.name),
+        line => format!("line {line}"),
+    };
+    bad_file(path, format!("{place}: {why}; nothing was changed"))
 }
 
 /// Finds a row whose user has a password or secret in the cluster.
@@ -285,6 +357,7 @@ fn save_secrets(path: &Path, rows: &mut [Row]) -> io::Result<()> {
 }
 
 fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Exit, CtlError> {
+    let without_credential = warn_of_rows(api, &rows)?;
     let (all, mut rows) = (rows.len(), rows.into_iter());
     let (mut sum, mut shown) = (UserBatchResult::default(), Instant::now());
     while rows.len() > 0 {
@@ -303,7 +376,9 @@ fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Ex
         sum.changed += result.changed;
     }
     write(&if json {
-        pretty(&json!(sum))
+        pretty(
+            &json!({ "created": sum.created, "changed": sum.changed, "without_credential": without_credential }),
+        )
     } else {
         format!(
             "{all} user{}: {} created, {} changed\n",
@@ -329,6 +404,10 @@ fn next_batch(rows: &mut impl Iterator<Item = Row>) -> UserBatch {
             .chain(&row.hash)
             .chain(&row.password);
         bytes += row.name.len() + texts.map(String::len).sum::<usize>();
+        bytes += row
+            .rules
+            .as_ref()
+            .map_or(0, |rules| json!(rules).to_string().len());
         passwords += usize::from(row.password.is_some());
         items.push(SetUser {
             name: row.name,
@@ -336,8 +415,12 @@ fn next_batch(rows: &mut impl Iterator<Item = Row>) -> UserBatch {
             password_hash: row.hash,
             disabled: row.disabled,
             roles: row.roles,
+            rules: row.rules,
             ..SetUser::default()
         });
     }
-    UserBatch { items }
+    UserBatch {
+        items,
+        roles: Vec::new(),
+    }
 }

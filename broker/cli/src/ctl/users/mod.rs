@@ -50,7 +50,7 @@ pub(super) enum UsersCommand {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Create or change the users of a password file or CSV file. Checks the whole file first.
+    /// Create or change the users of a password file, a CSV file, or Mosquitto's dynamic-security.json. Checks the whole file first.
     Import(import::ImportArguments),
     /// Create users with generated secrets for a list of names, and write the secrets to a CSV file.
     Generate(import::GenerateArguments),
@@ -61,11 +61,20 @@ pub(super) struct SetArguments {
     /// The user name.
     name: String,
     /// Make a new secret, and print it once.
-    #[arg(long, conflicts_with = "pw_file")]
+    #[arg(long, group = "credential")]
     generate: bool,
     /// A file with the new password.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", group = "credential")]
     pw_file: Option<PathBuf>,
+    /// The replaced password or secret logs in until the new one is first used.
+    #[arg(long, requires = "credential")]
+    keep_previous: bool,
+    /// End a replaced password or secret that still logs in.
+    #[arg(long, conflicts_with = "keep_previous")]
+    end_previous: bool,
+    /// Fail if the user exists.
+    #[arg(long)]
+    new: bool,
     /// A role; may be repeated. These replace the user's roles, and "" leaves none.
     #[arg(long)]
     role: Vec<String>,
@@ -92,7 +101,14 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
         }
         Some(UsersCommand::Show(Named { name })) => get(&name)?,
         Some(UsersCommand::Set(arguments)) => {
-            let (consent, user) = (arguments.consent, arguments.request()?);
+            let (consent, is_new, user) = (arguments.consent, arguments.new, arguments.request()?);
+            // A node of 0.5.0 ignores the precondition.
+            if is_new && get(&user.name).is_ok() {
+                return Err(CtlError::Refused(format!(
+                    "the user {:?} exists already, so nothing was changed",
+                    user.name
+                )));
+            }
             if user.roles.is_some() || user.rules.is_some() {
                 let (name, roles, rules) =
                     (user.name.clone(), user.roles.clone(), user.rules.clone());
@@ -102,7 +118,11 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
                 };
                 consent.check(costs::of_access(api, &change))?;
             }
-            post(user)?
+            if is_new {
+                api.create("/users", &json!(user), CHANGE_MAX)?
+            } else {
+                post(user)?
+            }
         }
         // A mistyped name must fail, and not create a user.
         Some(UsersCommand::Disable(Named { name })) => post(with_flag(get(&name)?.name, true))?,
@@ -118,6 +138,9 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
         Some(UsersCommand::Import(arguments)) => return arguments.run(api, json),
         Some(UsersCommand::Generate(arguments)) => return arguments.run(api, json),
     };
+    if let Some(warning) = &user.warning {
+        note(format_args!("warning: {}", Visible(warning)));
+    }
     match &user.secret {
         _ if json => write(&pretty(&json!(user)))?,
         Some(secret) => {
@@ -143,6 +166,7 @@ impl SetArguments {
             name: self.name,
             password: password.map(|bytes| String::from_utf8_lossy(&bytes).into()),
             generate_secret: self.generate.then_some(true),
+            keep_previous: (self.keep_previous || self.end_previous).then_some(self.keep_previous),
             roles: (!self.role.is_empty()).then(|| {
                 self.role
                     .into_iter()
@@ -173,7 +197,10 @@ fn table(users: &[User]) -> String {
         table.push(vec![
             user.name.clone(),
             if user.disabled { "disabled" } else { "enabled" }.into(),
-            credential.into(),
+            format!(
+                "{credential}{}",
+                if user.keeps_previous { "+previous" } else { "" }
+            ),
             or_dash(Some(user.roles.join(",").as_str()).filter(|roles| !roles.is_empty())),
             user.rules.len().to_string(),
             user.created_at.clone(),

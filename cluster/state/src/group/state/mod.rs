@@ -152,6 +152,9 @@ impl GroupState {
         effects.comparison = entry.comparison;
         self.index = index;
         self.time_ms = self.time_ms.max(entry.time_ms);
+        if self.last_epoch == 0 && level >= FeatureLevel::TIMED_EPOCHS {
+            self.last_epoch = self.time_ms;
+        }
         (self.sessions.copies_max, self.sessions.level) = (entry.copies_max, level);
         self.sessions.set_spill_rule(
             entry

@@ -1,14 +1,15 @@
 //! Writes the OpenAPI 3.1 document of the routes. Its schemas and descriptions come from the types in `flotte_api`. `tests/api`
 //! checks the answers of real nodes against the document.
 
+mod schemas;
+
 use axum::http::StatusCode;
 use flotte_api::problem::Problem;
-use schemars::generate::SchemaSettings;
-use schemars::transform::RecursiveTransform;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::{JsonSchema, Schema};
 use serde_json::{Map, Value, json};
 
 use super::route::{Access, Cost, Route, Subject};
+use schemas::Schemas;
 
 const ABOUT: &str = "The admin API of Flotte, a clustered MQTT broker. Any node answers for the cluster. A list has `items` and \
     the cursor `next`, and names in `missing` each node that did not answer. Errors are problem documents (RFC 9457). Later \
@@ -19,15 +20,8 @@ const COMMON_ERRORS: [u16; 3] = [400, 401, 403];
 const BODY_ERRORS: [u16; 3] = [413, 415, 422];
 
 pub(crate) fn document(subjects: &[Subject]) -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|settings| {
-        settings.definitions_path = "/components/schemas".into();
-        settings.meta_schema = None;
-    });
-    let settings = settings.with_transform(RecursiveTransform(reword));
-    let inlined = settings.clone().with(|all| all.inline_subschemas = true);
     let mut api = Document {
-        answers: settings.for_serialize().into_generator(),
-        requests: inlined.for_deserialize().into_generator(),
+        schemas: Schemas::new(),
         paths: json!({}),
     };
     for subject in subjects {
@@ -39,6 +33,7 @@ pub(crate) fn document(subjects: &[Subject]) -> Value {
     let tags = subjects
         .iter()
         .map(|one| json!({ "name": one.name, "description": one.about }));
+    let schemas = api.schemas.finish(&mut api.paths);
     let about_token =
         "Made by `flotte token new`. Only a port with `admin.tokens_file` asks for one.";
     json!({
@@ -53,25 +48,15 @@ pub(crate) fn document(subjects: &[Subject]) -> Value {
         "tags": Vec::from_iter(tags),
         "paths": api.paths,
         "components": {
-            "schemas": api.answers.take_definitions(true),
+            "schemas": schemas,
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer", "description": about_token } },
         },
     })
 }
 
-/// Turns a doc comment for readers of Rust into a description for readers of JSON.
-fn reword(schema: &mut Schema) {
-    if let Some(Value::String(text)) = schema.get_mut("description") {
-        *text = text.replace("`None`", "`null`").replace('\n', " ");
-    }
-}
-
 /// The document under construction.
 struct Document {
-    /// Collects the schemas of answers under `components`.
-    answers: SchemaGenerator,
-    /// Writes the schemas of requests in place. They cannot share those of answers, because other fields are required.
-    requests: SchemaGenerator,
+    schemas: Schemas,
     paths: Value,
 }
 
@@ -103,8 +88,7 @@ impl Document {
         }
         json["description"] = about.into();
         let operation = Operation {
-            answers: &mut self.answers,
-            requests: &mut self.requests,
+            schemas: &mut self.schemas,
             json,
         };
         (route.schema)(operation.errors(&COMMON_ERRORS));
@@ -113,15 +97,14 @@ impl Document {
 
 /// An operation under construction.
 pub(crate) struct Operation<'a> {
-    answers: &'a mut SchemaGenerator,
-    requests: &'a mut SchemaGenerator,
+    schemas: &'a mut Schemas,
     json: &'a mut Value,
 }
 
 impl Operation<'_> {
     /// Each field of `T` is a parameter in the query.
     pub(crate) fn query<T: JsonSchema>(self) -> Self {
-        let schema = self.requests.root_schema_for::<T>();
+        let schema = self.schemas.queries.root_schema_for::<T>();
         self.parameters(schema.to_value())
     }
 
@@ -140,7 +123,7 @@ impl Operation<'_> {
     }
 
     pub(crate) fn body<T: JsonSchema>(self) -> Self {
-        let schema = self.requests.root_schema_for::<T>();
+        let schema = self.schemas.bodies.subschema_for::<T>();
         self.body_json(&schema)
     }
 
@@ -151,7 +134,7 @@ impl Operation<'_> {
     }
 
     pub(crate) fn body_file(self) -> Self {
-        let content = json!({ "application/octet-stream": {} });
+        let content = file_content();
         self.json["requestBody"] = json!({ "required": true, "content": content });
         self
     }
@@ -171,7 +154,7 @@ impl Operation<'_> {
         about: &str,
         media_type: &str,
     ) -> Self {
-        let schema = self.answers.subschema_for::<T>();
+        let schema = self.schemas.answers.subschema_for::<T>();
         self.content(status, about, media_type, &schema)
     }
 
@@ -181,8 +164,35 @@ impl Operation<'_> {
     }
 
     pub(crate) fn answer_file(self, about: &str) -> Self {
-        let content = json!({ "application/octet-stream": {} });
+        let content = file_content();
         self.response(200, json!({ "description": about, "content": content }))
+    }
+
+    /// The answers so far have the header `ETag`, unless they are errors.
+    pub(crate) fn tagged(self) -> Self {
+        let about = "The version of the object, for `If-Match`. It needs feature level 11.";
+        let answers = self.json["responses"].as_object_mut().into_iter().flatten();
+        for (_, answer) in answers.filter(|(status, _)| status.starts_with('2')) {
+            answer["headers"] =
+                json!({ "ETag": { "description": about, "schema": { "type": "string" } } });
+        }
+        self
+    }
+
+    /// Takes the headers of a precondition.
+    pub(crate) fn conditional(self) -> Self {
+        let headers = [
+            (
+                "If-Match",
+                "Change the object only if it has this `ETag`. With `*`, it must exist.",
+            ),
+            ("If-None-Match", "With `*`, the object must not exist."),
+        ];
+        let parameters = headers.map(|(name, about)| json!({ "name": name, "in": "header", "description": about, "schema": { "type": "string" } }));
+        if let Some(all) = self.json["parameters"].as_array_mut() {
+            all.extend(parameters);
+        }
+        self.errors(&[412])
     }
 
     /// Answers with 204.
@@ -192,7 +202,7 @@ impl Operation<'_> {
 
     /// Switches to WebSocket. OpenAPI cannot describe frames, so the schema of `T` is only named.
     pub(crate) fn frames<T: JsonSchema>(self) -> Self {
-        self.answers.subschema_for::<T>();
+        self.schemas.answers.subschema_for::<T>();
         let about = format!("A WebSocket. Each text frame is a `{}`.", T::schema_name());
         self.response(101, json!({ "description": about }))
     }
@@ -214,6 +224,10 @@ impl Operation<'_> {
         self.json["responses"][status.to_string()] = response;
         self
     }
+}
+
+fn file_content() -> Value {
+    json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
 }
 
 /// A query has no null: an optional parameter is left out.

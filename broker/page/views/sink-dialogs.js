@@ -1,0 +1,212 @@
+// The dialogs that change a sink.
+
+import { request } from "../api.js";
+import { confirm } from "../dialog.js";
+import { h } from "../dom.js";
+import { plural, visibleLines } from "../format.js";
+import { create, edit, fromJson, pathOf, toJson } from "../objects.js";
+import { checkbox, field, input, select, textarea } from "../widgets.js";
+
+/**
+ * @typedef {import("./sinks.js").Sink} Sink
+ * @typedef {Record<string, string>} Values
+ */
+
+/** The fields of each target that have an input of their own, as `[field, label, example]`. */
+const TARGETS = {
+  http: {
+    label: "HTTP service",
+    fields: [
+      ["url", "URL", "https://ingest.example/messages"],
+      ["headers_file", "File with headers (optional)"],
+    ],
+  },
+  postgres: {
+    label: "PostgreSQL",
+    fields: [
+      ["url", "URL", "postgres://flotte@db.example/fleet"],
+      ["table", "Table", "messages"],
+      ["password_file", "File with the password (optional)"],
+    ],
+  },
+  kafka: {
+    label: "Kafka",
+    fields: [
+      ["brokers", "Brokers, separated by commas", "kafka.example:9092"],
+      ["topic", "Kafka topic", "messages"],
+    ],
+  },
+};
+const OVERFLOWS = [
+  ["drop-old", "Drop the oldest message"],
+  ["drop-new", "Drop the new message"],
+  ["refuse", "Refuse the new message"],
+];
+/** These fields of a sink have inputs of their own, or are no settings. */
+const NOT_MORE = ["name", "topics", "qos0", "overflow", "paused", "state", "error", "queue", "delivered", "dead"];
+const MORE = "More settings, as JSON";
+const FILES = "Files lie in the folder for the secrets of sinks, at each node.";
+
+/** @type {(object: object, names: string[]) => object} */
+const without = (object, names) => Object.fromEntries(Object.entries(object).filter(([name]) => !names.includes(name)));
+
+/**
+ * The inputs for a sink, which follow the choice of the target.
+ * @param {Partial<Sink>} sink
+ * @returns {(redraw: () => void) => unknown}
+ */
+function inputs(sink) {
+  let kind = Object.keys(TARGETS).find((one) => sink[one]) ?? "http";
+  const more = without(sink, NOT_MORE);
+  if (more[kind]) more[kind] = without(more[kind], TARGETS[kind].fields.map(([name]) => name));
+  const kinds = Object.entries(TARGETS).map(([value, { label }]) => [value, label]);
+  /** @param {string[]} spec */
+  const targetField = ([name, label, placeholder]) =>
+    field(label, input({ key: kind, name, placeholder, value: [sink[kind]?.[name] ?? []].flat().join(", ") }), "full");
+  return (redraw) => {
+    /** @param {{target: HTMLSelectElement}} event */
+    const onchange = ({ target }) => {
+      kind = target.value;
+      redraw();
+    };
+    return [
+      !sink.name && field("Name", input({ name: "sink", required: true }), "full"),
+      field("Topic filters, one on each line", textarea({ name: "filters", rows: 2, required: true }, sink.topics?.join("\n")), "full"),
+      field("Target", select({ name: "kind", onchange }, kinds, kind), "full"),
+      TARGETS[kind].fields.map(targetField),
+      field("When the queue is full", select({ name: "overflow" }, OVERFLOWS, sink.overflow), "full"),
+      checkbox("Also take QoS 0", { name: "qos0", checked: sink.qos0 }),
+      h("details.full", h("summary", "More"), field(MORE, textarea({ name: "more", rows: 8, class: "code" }, toJson(more)))),
+    ];
+  };
+}
+
+/**
+ * @param {Values} values
+ * @param {string[]} [known] The filters before. The page shows some characters in another notation.
+ * @returns {object}
+ */
+function settingsOf(values, known = []) {
+  const more = fromJson(MORE, values.more, {});
+  const given = TARGETS[values.kind].fields.map(([name]) => [name, values[name].trim()]).filter(([, text]) => text);
+  const target = { ...more[values.kind], ...Object.fromEntries(given) };
+  if (typeof target.brokers === "string") target.brokers = target.brokers.split(/[\s,]+/).filter(Boolean);
+  const lines = values.filters.split(/\r?\n/).filter((line) => line.trim());
+  const topics = lines.map((line) => known.find((filter) => visibleLines(filter) === line) ?? line.trim());
+  return { ...without(more, Object.keys(TARGETS)), topics, qos0: "qos0" in values, overflow: values.overflow, [values.kind]: target };
+}
+
+/**
+ * @param {(sink: Sink) => void} done
+ * @returns {Promise<boolean>}
+ */
+export function askNew(done) {
+  return confirm({
+    title: "Add a sink",
+    text: FILES,
+    fields: inputs({}),
+    verb: "Add sink",
+    isHarmless: true,
+    /** @param {Values} values */
+    async run(values) {
+      done(await create("sink", { ...settingsOf(values), name: values.sink }));
+      return "The sink is added.";
+    },
+  });
+}
+
+/**
+ * @param {Sink} listed
+ * @returns {Promise<boolean>}
+ */
+export function askChange(listed) {
+  return edit("sink", listed.name, (sink, save) =>
+    confirm({
+      title: `Edit the sink ${sink.name}`,
+      text: `Messages that wait go to the new target. ${FILES}`,
+      fields: inputs(sink),
+      verb: "Save",
+      isHarmless: true,
+      /** @param {Values} values */
+      run: (values) => save(settingsOf(values, sink.topics)).then(() => "The sink is changed."),
+    }),
+  );
+}
+
+/**
+ * @param {Sink} sink
+ * @returns {Promise<boolean>}
+ */
+export function askRemove(sink) {
+  const path = pathOf("sink", sink.name);
+  return confirm({
+    title: `Remove the sink ${sink.name}?`,
+    text: "Its queue and its dead letters are deleted.",
+    verb: "Remove sink",
+    async costs() {
+      const { queue, dead, error } = await request("GET", path);
+      return [
+        queue.messages > 0 && `this deletes ${plural(queue.messages, "message")} that the sink has not delivered`,
+        queue.messages === 0 && error && "the sink is down, so it may hold messages",
+        dead > 0 && `this deletes ${plural(dead, "dead letter")}`,
+      ].filter(Boolean);
+    },
+    run: () => request("DELETE", path).then(() => "The sink is removed."),
+  });
+}
+
+/**
+ * @param {Sink} sink
+ * @returns {Promise<boolean>}
+ */
+export function askResend(sink) {
+  return confirm({
+    title: `Send ${plural(sink.dead, "dead letter")} again?`,
+    text: "Each one that the target refuses again stays a dead letter.",
+    verb: "Resend",
+    isHarmless: true,
+    async run() {
+      const { paused } = await request("POST", `${pathOf("sink", sink.name)}/dead`);
+      return paused ? "They will be sent when the sink is resumed." : "They will be sent again.";
+    },
+  });
+}
+
+/**
+ * @param {Sink} sink
+ * @returns {Promise<boolean>}
+ */
+export function askDrop(sink) {
+  return confirm({
+    title: `Drop ${plural(sink.dead, "dead letter")}?`,
+    text: "All dead letters of the sink are deleted for good.",
+    verb: "Drop",
+    run: () => request("DELETE", `${pathOf("sink", sink.name)}/dead`).then(() => "The dead letters are dropped."),
+  });
+}
+
+/**
+ * @param {Sink} sink
+ * @returns {string}
+ */
+export function verbOf(sink) {
+  return sink.state === "paused" ? "Resume" : "Pause";
+}
+
+/**
+ * @param {Sink} sink
+ * @returns {Promise<boolean>}
+ */
+export function askToggle(sink) {
+  const paused = sink.state !== "paused";
+  return confirm({
+    title: `${verbOf(sink)} the sink ${sink.name}?`,
+    text: paused ? "Its messages wait in its queue until that is full." : "It sends its queue to the target.",
+    verb: verbOf(sink),
+    isHarmless: true,
+    async run() {
+      await request("POST", "sinks", { body: { name: sink.name, paused } });
+      return paused ? "The sink is paused." : "The sink is resumed.";
+    },
+  });
+}

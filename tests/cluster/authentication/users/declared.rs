@@ -1,0 +1,170 @@
+//! `flotte ctl apply` and `export`.
+
+use flotte_tests::block_on;
+
+use super::costs::{run, start};
+use super::*;
+use crate::authentication::{OK, code};
+
+const ALL: &str = r#"
+roles:
+  device:
+    rules:
+      - {effect: allow, topics: ["devices/%u/#"]}
+  unused:
+users:
+  0071: {roles: [device]}
+  "no": {disabled: true}
+  "a: b #c":
+sinks:
+  hook:
+    topics: ["fleet/#"]
+    qos0: true
+    http:
+      url: http://127.0.0.1:1/in
+      template: |
+        {{ topic }}: "größe"
+bans:
+  - {kind: address, value: 192.0.2.77/24, reason: floods}
+  - {kind: client, value: soon, until: 2099-01-01T00:00:00Z}
+  - {kind: client, value: over, until: 2001-01-01T00:00:00Z}
+"#;
+
+fn apply(node: &Broker, text: &str, flags: &str) -> (String, Option<i32>) {
+    run(node, format!("apply {} {flags}", file(text)).trim())
+}
+
+#[track_caller]
+fn expect((said, exit): (String, Option<i32>), code: i32, part: &str) {
+    assert!(
+        exit == Some(code) && said.contains(part),
+        "{exit:?}: {said}"
+    );
+}
+
+#[test]
+fn a_file_and_its_export_lead_to_the_same_state() {
+    let (first, second) = (&start(), &start());
+    expect(apply(first, ALL, "--diff"), 1, "8 to create");
+    expect(
+        apply(first, &format!("\u{feff}{}", ALL.replace('\n', "\r\n")), ""),
+        0,
+        "8 created",
+    );
+    expect(apply(first, ALL, "--diff --prune"), 0, "has all");
+    let secret = set(
+        first,
+        "users",
+        json!({ "name": "0071", "generate_secret": true }),
+    )["secret"]
+        .clone();
+    let device = Device {
+        name: "0071".into(),
+        secret: secret.as_str().expect("a secret").into(),
+    };
+
+    let [yaml, json] = ["export", "export --json"].map(|line| run(first, line).0);
+    assert!(!yaml.contains("secret"), "{yaml}");
+    expect(apply(second, &yaml, ""), 0, "8 created");
+    for (node, text) in [(first, &yaml), (first, &json), (second, &json)] {
+        expect(apply(node, text, "--diff --prune"), 0, "has all");
+    }
+
+    // Silence resets a setting, but not a pause or a revocation.
+    run(first, "sinks pause hook");
+    let less = ALL
+        .replace("    qos0: true\n", "")
+        .replace("{disabled: true}", "{}");
+    expect(apply(first, &less, "--merge --diff"), 0, "has all");
+    expect(
+        apply(first, &less, ""),
+        0,
+        "~ sink hook\n    qos0: true -> false\n",
+    );
+    assert_eq!(
+        [
+            &get(first, "sinks/hook")["paused"],
+            &get(first, "users/no")["disabled"]
+        ],
+        [true, true]
+    );
+    assert_eq!(block_on(code(first, device.login())), OK);
+
+    let few = "users: {'no': {disabled: false}}\nroles: {}\nbans: []\n";
+    for cost in [
+        "removes 2 users",
+        "enables the disabled user",
+        "lifts 2 bans",
+    ] {
+        expect(apply(first, few, "--prune --if-safe"), 1, cost);
+    }
+    expect(apply(first, few, "--prune"), 0, "1 changed, 6 removed");
+    assert_eq!(get(first, "sinks/hook")["name"], "hook");
+}
+
+#[test]
+fn a_bad_file_changes_nothing() {
+    let node = &start();
+    for (good, bad, named) in [
+        ("users:", "user:", "unknown field `user`"),
+        ("[device]", "[devise]", "the role devise"),
+        (
+            "effect: allow",
+            "effect: permit",
+            "the role \"device\": rule 1",
+        ),
+        ("{disabled: true}", "{password: p}", "users.no.password"),
+        ("{disabled: true}", "[true]", "users.no"),
+        ("  unused:", "  device:", "line 6"),
+        ("qos0: true", "qos0: 1", "the sink \"hook\""),
+        ("qos0: true", "lanes: -1", "expected a whole number"),
+        ("url:", "headers_file: none\n      url:", "headers_file"),
+        ("/24", "/33", "bans[0]"),
+        ("2099-01-01T", "tomorrow ", "`until`"),
+    ] {
+        expect(apply(node, &ALL.replace(good, bad), ""), 2, named);
+    }
+    expect(apply(node, "# nothing\n", "--prune"), 2, "sections");
+    assert_eq!(get(node, "roles")["items"], json!([]));
+}
+
+#[test]
+fn a_right_that_moves_between_roles_costs_no_message() {
+    let node = &start();
+    let roles = |first: &str, second: &str| {
+        json!({ "roles": { "a": { "rules": allow(first) }, "b": { "rules": allow(second) } } })
+            .to_string()
+    };
+    expect(apply(node, &roles("jobs", "other"), ""), 0, "2 created");
+    block_on(async {
+        let device = Device::add(node, json!({ "roles": ["a", "b"] }));
+        let mut worker = device
+            .join(node, crate::common::durable(Version::V5, "worker"))
+            .await;
+        worker.subscribe("jobs", 1).await;
+        expect(
+            apply(node, &roles("other", "more"), "--if-safe"),
+            1,
+            "worker",
+        );
+        let mut publisher = backend(node).await;
+        let address = node.admin();
+        let files = [roles("other", "jobs"), roles("jobs", "other")].map(|text| file(&text));
+        let moving = std::thread::spawn(move || {
+            for path in files.iter().cycle().take(4) {
+                expect(
+                    crate::common::ctl(address, &["apply", path, "--if-safe"]),
+                    0,
+                    "2 changed",
+                );
+            }
+        });
+        while !moving.is_finished() {
+            publisher
+                .publish(flotte_tests::publish("jobs").qos1(1).payload("job"))
+                .await;
+            worker.take("job").await;
+        }
+        moving.join().expect("no change fails");
+    });
+}
