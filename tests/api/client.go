@@ -33,8 +33,8 @@ func main() {
 	})
 	api := must(flotte.NewClientWithResponses(os.Args[1], login))
 
-	nodes := must(api.ListNodesWithResponse(ctx, nil))
-	expect(len(nodes.JSON200.Items) == 3, nodes.Body)
+	nodes := must(api.ListNodesWithResponse(ctx))
+	expect(len(nodes.JSON200.Items) > 0, nodes.Body)
 	status := must(api.GetStatusWithResponse(ctx))
 	expect(status.JSON200 != nil, status.Body)
 

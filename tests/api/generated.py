@@ -18,7 +18,8 @@ def run(directory, *command):
 
 
 def use_python(directory, url, token):
-    run(directory, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none", "--fail-on-warning")
+    (directory / "config.yaml").write_text("content_type_overrides: {application/x-ndjson: application/octet-stream}")
+    run(directory, "openapi-python-client", "generate", "--path=openapi.json", "--config=config.yaml", "--meta=none", "--fail-on-warning")
     sys.path.insert(0, str(directory))
     package, models = map(importlib.import_module, ["flotte_client", "flotte_client.models"])
     client = package.AuthenticatedClient(url, token, raise_on_unexpected_status=True)

@@ -74,6 +74,11 @@ export class Tab {
         return this.page.getByLabel(label, { exact: true }).fill(text);
     }
 
+    /** Like `fill`, for a text area. Its text would count as a part of its label. */
+    write(name, text) {
+        return this.page.getByRole("textbox", { name, exact: true }).fill(text);
+    }
+
     async confirm(verb) {
         await this.page.getByRole("dialog").getByRole("button", { name: verb, exact: true }).click();
         await this.page.getByRole("dialog").waitFor({ state: "detached" });

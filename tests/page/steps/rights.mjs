@@ -13,9 +13,9 @@ export const steps = {
         await tab.go("roles");
         await tab.press("Add a role");
         await tab.fill("Name", "reader");
-        await tab.fill("Rules", '[{"effect": "allow", "topic": "a"}]');
+        await tab.write("Rules", '[{"effect": "allow", "topic": "a"}]');
         await tab.isTold("Add role", "unknown key topic");
-        await tab.fill("Rules", '[{"effect": "allow", "topics": ["books/\u00a0/#"]}]');
+        await tab.write("Rules", '[{"effect": "allow", "topics": ["books/\u00a0/#"]}]');
         await tab.assertAccessible();
         await tab.confirm("Add role");
         const { secret } = await nodes[0].api("users", "POST", { name: "librarian", roles: ["reader"], generate_secret: true });
@@ -26,13 +26,13 @@ export const steps = {
         await tab.confirm("Save");
         assert.deepEqual((await nodes[0].api("roles/reader")).rules[0].topics, ["books/\u00a0/#"]);
         await tab.press("Edit reader");
-        await tab.fill("Rules", '[{"effect": "deny"}]');
+        await tab.write("Rules", '[{"effect": "deny"}]');
         await tab.isTold("Save", "librarian");
         await nodes[1].api("roles", "POST", { name: "reader", rules: [{ effect: "allow" }] });
         await tab.isTold("Save anyway", "changed or removed meanwhile");
         await tab.press("Cancel");
         await tab.press("Edit reader");
-        await tab.fill("Rules", '[{"effect": "deny"}]');
+        await tab.write("Rules", '[{"effect": "deny"}]');
         await tab.isTold("Save", "librarian");
         await tab.confirm("Save anyway");
         await tab.sees("tbody", /reader\s+deny publish and subscribe: all/);
@@ -70,7 +70,7 @@ export const steps = {
         await tab.fill("Roles, separated by commas", "nobody");
         await tab.isTold("Save", "there is no role nobody");
         await tab.fill("Roles, separated by commas", "");
-        await tab.fill("Own rules", '[{"effect": "allow"}]');
+        await tab.write("Own rules", '[{"effect": "allow"}]');
         await tab.assertFits();
         await tab.confirm("Save");
         assert.deepEqual((await nodes[0].api("users?prefix=meter")).items[0].rules, [{ effect: "allow" }]);

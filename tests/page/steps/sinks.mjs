@@ -36,9 +36,9 @@ export const steps = {
         await tab.page.locator("[name=kind]").selectOption("http");
         await tab.fill("URL", `${target.url}/none`);
         await tab.page.getByText("More", { exact: true }).click();
-        await tab.fill("More settings, as JSON", '{"batch_wait_ms": -1}');
+        await tab.write("More settings, as JSON", '{"batch_wait_ms": -1}');
         await tab.isTold("Add sink", "expected a whole number");
-        await tab.fill("More settings, as JSON", '{"batch_wait_ms": 5}');
+        await tab.write("More settings, as JSON", '{"batch_wait_ms": 5}');
         await tab.page.getByLabel("Also take QoS 0").check();
         await tab.assertAccessible();
         await tab.confirm("Add sink");

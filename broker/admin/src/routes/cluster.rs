@@ -10,7 +10,7 @@ use flotte_api::operations::{
 use flotte_api::page::{Page, PageQuery};
 use flotte_api::recovery::{Plan, Recover};
 use flotte_api::status::{SessionGroup, Status};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::endpoints::backup::{self, restore};
 use crate::endpoints::cluster::{
@@ -99,7 +99,7 @@ pub(super) fn cluster() -> Subject {
             summary: "This document",
             handler: buffered(super::serve_document),
             access: Access::Viewer,
-            schema: |it| it.ok::<Value>(),
+            schema: |it| it.ok::<Map<String, Value>>(),
         },
     ];
     Subject {

@@ -175,8 +175,8 @@ fn group_change(rng: &mut StdRng, group: &GroupMachine) -> Bytes {
 
 fn run(machine: &dyn Machine, index: u64, batch: Batch) -> EntryReply {
     let entry = GroupEntry {
-        // Fences end within a test.
-        time_ms: index * 5_000,
+        // Fences end within a test. At the time 0, epochs begin with 1.
+        time_ms: (index - 1) * 5_000,
         batches: vec![batch],
         feature_level: super::FeatureLevel::KNOWN.number(),
         ..Default::default()

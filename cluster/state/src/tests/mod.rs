@@ -94,7 +94,8 @@ fn command(rng: &mut StdRng) -> Bytes {
 /// Applies an entry to all replicas and asserts that their replies match. Returns whether the batch was accepted.
 fn apply(replicas: &[Box<dyn Machine>], index: u64, batch: &Batch) -> bool {
     let entry = GroupEntry {
-        time_ms: index,
+        // Epochs begin at the time, and random commands have small ones.
+        time_ms: index.saturating_sub(10),
         batches: vec![batch.clone()],
         feature_level: FeatureLevel::KNOWN.number(),
         ..GroupEntry::default()

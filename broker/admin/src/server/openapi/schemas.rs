@@ -1,7 +1,7 @@
 //! Makes the schemas of the document, in a form that generators of clients understand.
 
 use schemars::generate::SchemaSettings;
-use schemars::transform::RecursiveTransform;
+use schemars::transform::{RecursiveTransform, ReplaceBoolSchemas};
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
@@ -24,7 +24,12 @@ impl Schemas {
                 settings.definitions_path = path.into();
                 settings.meta_schema = None;
             });
-            settings.with_transform(RecursiveTransform(simplify))
+            // Some generators refuse `true` as a schema.
+            let mut objects_only = ReplaceBoolSchemas::default();
+            objects_only.skip_additional_properties = true;
+            settings
+                .with_transform(objects_only)
+                .with_transform(RecursiveTransform(simplify))
         };
         Self {
             answers: settings(PATH).for_serialize().into_generator(),
@@ -59,10 +64,26 @@ impl Schemas {
         };
         for (name, mut schema) in bodies {
             redirect(&mut schema, &name_of);
+            omit_unset(&mut schema);
             all.insert(name_of(&name), schema);
         }
         redirect(paths, &name_of);
+        // A generated Go package has a `Client` of its own.
+        all["Client"]["x-go-name"] = "MqttClient".into();
         all
+    }
+}
+
+/// A Go client would send null for a field that is not set, and so clear that field.
+fn omit_unset(body: &mut Value) {
+    let required = body["required"].as_array().cloned().unwrap_or_default();
+    let fields = body
+        .get_mut("properties")
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten();
+    for (_, field) in fields.filter(|(name, _)| !required.iter().any(|one| one == *name)) {
+        field["x-omitempty"] = true.into();
     }
 }
 

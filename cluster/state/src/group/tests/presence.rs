@@ -138,7 +138,8 @@ proptest! {
             rig.now_ms += 600;
             rig.run(node, command);
 
-            let mut wanted = Vec::from_iter((1..=rig.state.last_epoch()).flat_map(|epoch| [(epoch, false), (epoch, true)]));
+            // The epochs begin at the time of the first entry.
+            let mut wanted = Vec::from_iter((601..=rig.state.last_epoch()).flat_map(|epoch| [(epoch, false), (epoch, true)]));
             if rig.state.client(b"c").is_some_and(Client::is_connected) {
                 wanted.pop();
             }
