@@ -17,22 +17,28 @@ export function pathOf(kind, name) {
 }
 
 /**
- * Creates an object. The same request would change one that exists.
+ * The same request creates an object and changes it, so this says which is meant.
  * @param {Kind} kind
  * @param {{name: string}} body
+ * @param {boolean} exists
  * @returns {Promise<any>}
  */
-export async function create(kind, body) {
+async function post(kind, body, exists) {
   try {
-    return await request("POST", `${kind}s`, { body, conditions: { "if-none-match": "*" } });
+    return await request("POST", `${kind}s`, { body, conditions: { [exists ? "if-match" : "if-none-match"]: "*" } });
   } catch (error) {
     if (error.kind !== "needs_upgrade") throw error;
   }
   // During an upgrade, the cluster cannot decide that yet.
   const known = await request("GET", pathOf(kind, body.name)).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
-  if (known) throw new Error(`A ${kind} with this name exists.`);
+  if (Boolean(known) !== exists) throw new Error(exists ? `The ${kind} no longer exists.` : `A ${kind} with this name exists.`);
   return request("POST", `${kind}s`, { body });
 }
+
+/** @type {(kind: Kind, body: {name: string}) => Promise<any>} */
+export const create = (kind, body) => post(kind, body, false);
+/** @type {(kind: Kind, body: {name: string}) => Promise<any>} */
+export const change = (kind, body) => post(kind, body, true);
 
 /**
  * Reads an object, and passes it to `ask` with a function that saves a change of it.

@@ -188,6 +188,12 @@ class Contract:
             assert answer.status_code == answer.json()["status"] == status and named in answer.json()["detail"], (path, answer.text)
             assert not re.search(r"Failed to|struct|\bu\d+\b", answer.json()["detail"]), answer.text
 
+    def test_no_refused_body_gets_the_words_of_the_parser(self):
+        for path, operations in self.api.document["paths"].items():
+            if "application/json" in operations.get("post", {}).get("requestBody", {}).get("content", {}):
+                answer = requests.post(self.api.url + path, headers=self.api.headers, json="x", timeout=30)
+                assert answer.status_code in (400, 422) and "expected an object" in answer.text and "Failed to" not in answer.text, (path, answer.text)
+
     def test_generated_clients(self):
         directory = self.processes.directory / "generated"
         directory.mkdir()

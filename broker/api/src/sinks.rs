@@ -93,6 +93,15 @@ pub struct HttpTarget {
     pub tls: Option<SinkTls>,
 }
 
+impl HttpTarget {
+    pub fn format_or_default(&self) -> HttpFormat {
+        self.format.unwrap_or(match self.template {
+            Some(_) => HttpFormat::Lines,
+            None => HttpFormat::Json,
+        })
+    }
+}
+
 /// The body of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]

@@ -45,6 +45,8 @@ pub struct Identity {
     pub ends_at_ms: Option<u64>,
     /// Set if the cluster stores the user.
     pub account: Option<Arc<Account>>,
+    /// The hash that the password fits, if the user still has an older one.
+    pub renewed_hash: Option<Arc<str>>,
 }
 
 /// How a client proved who it is.
@@ -127,6 +129,7 @@ impl Identity {
             client: None,
             rules: None,
             ends_at_ms: None,
+            renewed_hash: None,
             account: None,
         }
     }

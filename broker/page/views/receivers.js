@@ -42,7 +42,7 @@ export function receivers({ signal, params }) {
 }
 
 function outcome({ allowed, connected, shared, sink }) {
-  if (sink) return connected ? badge("ok", "sink") : badge("warn", "paused sink");
+  if (sink) return connected ? badge("info", "queued for the sink") : badge("warn", "paused sink");
   if (allowed === false) return badge("bad", "denied by a rule");
   if (!connected) return badge("warn", "offline");
   return shared ? badge("info", "one of its group") : badge("ok", "gets it");

@@ -4,7 +4,7 @@ import { request } from "../api.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { plural, visibleLines } from "../format.js";
-import { create, edit, fromJson, pathOf, toJson } from "../objects.js";
+import { change, create, edit, fromJson, pathOf, toJson } from "../objects.js";
 import { checkbox, field, input, select, textarea } from "../widgets.js";
 
 /**
@@ -97,6 +97,35 @@ function settingsOf(values, known = []) {
 }
 
 /**
+ * A field that a request omits would keep its value.
+ * @param {Values} values
+ * @param {Sink} sink
+ * @returns {object}
+ */
+function changeOf(values, sink) {
+  const settings = { queue_max_messages: null, ...settingsOf(values, sink.topics) };
+  const missing = Object.keys(without(sink, [...NOT_MORE, ...Object.keys(TARGETS)])).find((name) => !(name in settings));
+  if (missing) throw new Error(`${MORE}: \`${missing}\` needs a value.`);
+  return settings;
+}
+
+/**
+ * @param {Sink} sink
+ * @param {{queue_max_messages: number | null, queue_max_bytes: number}} settings
+ * @returns {Promise<string[]>}
+ */
+async function limitCosts(sink, settings) {
+  const { queue, dead } = await request("GET", pathOf("sink", sink.name));
+  /** @type {(limit: string, used: number) => boolean} */
+  const cuts = (limit, used) => (settings[limit] ?? Infinity) < Math.min(used, sink[limit] ?? Infinity);
+  return [
+    (cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes)) &&
+      `the sink holds ${plural(queue.messages, "message")}: a lane that is above the new limit drops messages`,
+    dead > 0 && cuts("queue_max_bytes", Infinity) && `the lower limit also counts for ${plural(dead, "dead letter")}`,
+  ].filter(Boolean);
+}
+
+/**
  * @param {(sink: Sink) => void} done
  * @returns {Promise<boolean>}
  */
@@ -128,7 +157,9 @@ export function askChange(listed) {
       verb: "Save",
       isHarmless: true,
       /** @param {Values} values */
-      run: (values) => save(settingsOf(values, sink.topics)).then(() => "The sink is changed."),
+      costs: (values) => limitCosts(sink, changeOf(values, sink)),
+      /** @param {Values} values */
+      run: (values) => save(changeOf(values, sink)).then(() => "The sink is changed."),
     }),
   );
 }
@@ -181,6 +212,10 @@ export function askDrop(sink) {
     title: `Drop ${plural(sink.dead, "dead letter")}?`,
     text: "All dead letters of the sink are deleted for good.",
     verb: "Drop",
+    async costs() {
+      const { dead } = await request("GET", pathOf("sink", sink.name));
+      return dead > sink.dead ? [`there are now ${plural(dead, "dead letter")}`] : [];
+    },
     run: () => request("DELETE", `${pathOf("sink", sink.name)}/dead`).then(() => "The dead letters are dropped."),
   });
 }
@@ -205,7 +240,7 @@ export function askToggle(sink) {
     verb: verbOf(sink),
     isHarmless: true,
     async run() {
-      await request("POST", "sinks", { body: { name: sink.name, paused } });
+      await change("sink", { name: sink.name, paused });
       return paused ? "The sink is paused." : "The sink is resumed.";
     },
   });

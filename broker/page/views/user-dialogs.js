@@ -2,7 +2,7 @@
 
 import { request } from "../api.js";
 import { confirm } from "../dialog.js";
-import { accessCosts, create, edit, fromJson, pathOf } from "../objects.js";
+import { accessCosts, change, create, edit, fromJson, pathOf } from "../objects.js";
 import { checkbox, field, input, name, select, sentence } from "../widgets.js";
 import { rulesField } from "./roles.js";
 
@@ -114,6 +114,6 @@ export function askToggle(user) {
     fields: [],
     verb: `${verb} user`,
     isHarmless: !disabled,
-    run: () => request("POST", "users", { body: { name: user.name, disabled } }).then(() => `The user is ${verb.toLowerCase()}d.`),
+    run: () => change("user", { name: user.name, disabled }).then(() => `The user is ${verb.toLowerCase()}d.`),
   });
 }

@@ -87,7 +87,7 @@ function step({ stage, verdict, findings }) {
     badge(tone, label),
     h(
       "div",
-      findings.map((text) => h("p", sentence(`${text}.`))),
+      findings.map((text) => h("p", sentence(text.replace(/\.?$/, ".")))),
     ),
   );
 }

@@ -73,11 +73,7 @@ impl Plan {
         check("queue_max_bytes", settings.queue_max_bytes, 1..=1 << 53)?;
         let mut template = None;
         if let Some(http) = &mut settings.http {
-            http.format.get_or_insert(if http.template.is_some() {
-                HttpFormat::Lines
-            } else {
-                HttpFormat::Json
-            });
+            http.format = Some(http.format_or_default());
             template = body_template(http)?;
         }
         let timeout = Duration::from_millis(settings.timeout_ms.into());

@@ -179,7 +179,13 @@ impl Users {
             (!expected.holds(self.role(name).map(|role| role.version))).then(|| name.clone())
         };
         match change {
-            Change::SetUsers(changes) => changes.users.iter().find_map(|one| user(&one.name)),
+            Change::SetUsers(changes) => {
+                let users = changes.users.iter().map(|one| user(&one.name));
+                users
+                    .chain(changes.roles.iter().map(|one| role(&one.name)))
+                    .flatten()
+                    .next()
+            }
             Change::RemoveUser(name) => user(name),
             Change::SetRole(change) => role(&change.name),
             Change::RemoveRole(name) => role(name),
@@ -191,7 +197,7 @@ impl Users {
         if let Some(mut user) = self.user(&used.name)
             && previous::end_before(&mut user, &used.hash)
         {
-            user.version = place.version();
+            (user.version, user.restored_ms) = (place.version(), 0);
             self.insert_user(&user, PackedUser::new(&user));
         }
     }

@@ -293,7 +293,11 @@ fn the_service_must_name_the_user_if_connect_and_certificate_differ() {
 fn a_service_for_emqx_vouches_for_the_name_in_connect_if_it_gets_that_name() {
     let service = Service::start(None);
     service.always(allow());
-    for (body, expected) in [("", OK), ("body.name = '${cert_common_name}'", AWAY)] {
+    for (body, expected) in [
+        ("", OK),
+        ("body.name = '${cert_common_name}'", AWAY),
+        ("body.name = '${username}'", AWAY),
+    ] {
         let listener =
             "[[listener]]\nproxy_protocol = true\nproxies = ['127.0.0.1']\nproxy_identity = true";
         let node = with(&service, &format!("dialect = 'emqx'\n{body}\n{listener}"));

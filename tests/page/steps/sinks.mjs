@@ -88,6 +88,12 @@ export const steps = {
         await tab.confirm("Pause");
         await publish("last");
         await phone.sees("tbody", "paused");
+        await tab.press("Edit");
+        await tab.page.getByText("More", { exact: true }).click();
+        const more = await tab.page.locator("[name=more]").inputValue();
+        await tab.write("More settings, as JSON", JSON.stringify({ ...JSON.parse(more), queue_max_bytes: 1 }));
+        await tab.isTold("Save", "holds 1 message");
+        await tab.press("Cancel");
         await tab.press("Remove");
         await tab.isTold("Remove sink", "deletes 1 message");
         await tab.confirm("Remove sink anyway");

@@ -51,7 +51,13 @@ fn parse(headers: &HeaderMap) -> Result<Option<Precondition>, &'static str> {
             .and_then(|rest| rest.strip_suffix('"'));
         match strong {
             _ if expected.versions.len() == TAGS_MAX => return Err("`If-Match` has too many tags"),
-            Some(text) => expected.versions.push(text.parse().unwrap_or(NO_VERSION)),
+            Some(text) => expected.versions.push(
+                text.parse()
+                    .ok()
+                    .filter(|version: &u64| version.to_string() == text)
+                    .unwrap_or(NO_VERSION),
+            ),
+            None if tag.is_empty() && !expected.versions.is_empty() => {}
             None if tag == "*" => expected.present = true,
             None if tag.starts_with("W/\"") => expected.versions.push(NO_VERSION),
             None => {

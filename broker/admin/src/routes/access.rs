@@ -179,8 +179,8 @@ pub(super) fn users() -> Subject {
             request: "POST /access-costs",
             id: "getAccessCosts",
             summary: "What a change of a user or role would cost",
-            handler: buffered(users::costs::costs),
-            access: Access::Operator(Audit::Body, Cost::Free),
+            handler: uploaded(users::costs::costs),
+            access: Access::Operator(Audit::Summary, Cost::Free),
             schema: |it| it.body::<AccessChange>().ok::<AccessCosts>(),
         },
     ];

@@ -156,7 +156,13 @@ pub(super) fn sinks() -> Subject {
             id: "setSink",
             summary: "Create or change a sink",
             handler: buffered(sinks::change::set),
-            access: Access::Operator(Audit::Summary, Cost::Free),
+            access: Access::Operator(
+                Audit::Summary,
+                Cost::Has {
+                    what: "A lane that is above a lower limit drops messages",
+                    command: "sinks set",
+                },
+            ),
             schema: |it| {
                 it.body::<SinkSettings>()
                     .answer::<Sink>(200, "The sink was changed")

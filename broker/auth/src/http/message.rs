@@ -20,15 +20,23 @@ pub(super) fn json(fields: &Value) -> Message {
     }
 }
 
-/// Whether an `allow` is about the name in CONNECT. A service for EMQX cannot name a user, so it means the name that it gets.
+/// Whether an `allow` vouches for the name in CONNECT. A service for EMQX cannot name a user, so it means the name that it gets.
+/// It can check that name only against a password or a certificate.
 pub(super) fn checks_name(config: &Config) -> bool {
-    let mut urls = config.http_url.iter();
+    let is_sent = |placeholder: &str| {
+        let in_body = match &config.http_body {
+            Some(body) => body.pairs().any(|(_, text)| text.contains(placeholder)),
+            None => FIELDS_OF_EMQX.iter().any(|(_, text)| *text == placeholder),
+        };
+        in_body
+            || config
+                .http_url
+                .iter()
+                .any(|url| url.uri().to_string().contains(placeholder))
+    };
     config.http_dialect == Dialect::Emqx
-        && (config
-            .http_body
-            .as_ref()
-            .is_none_or(|body| body.has_username())
-            || urls.any(|url| url.uri().to_string().contains("${username}")))
+        && is_sent("${username}")
+        && (is_sent("${password}") || is_sent("${cert_common_name}"))
 }
 
 /// `usual` has the fields of Flotte's own dialect. `None` if the password is not UTF-8, or a value does not fit into the address.

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::acl::{Account, Refusal, StoredRules};
 use crate::{AuthError, Authenticator, Hash, HashError, Identity, Proof, hash_new};
 use renewals::Renewals;
-use verified::Verified;
+use verified::{Verified, cache_keys};
 
 /// The most that a CONNECT can carry.
 pub const PASSWORD_BYTES_MAX: usize = 65_535;
@@ -62,6 +62,13 @@ impl Authenticator {
     /// The current state of a user, if the cluster stores it.
     pub fn account(&self, name: Option<&str>) -> Option<Arc<Account>> {
         self.users.as_ref()?.account(name?)
+    }
+
+    /// Call it when a client with [`Identity::renewed_hash`] is connected. One that is refused must not end the older passwords.
+    pub fn note_renewal(&self, name: &str, hash: &str) {
+        self.users
+            .iter()
+            .for_each(|users| users.renewals.add(name, hash));
     }
 
     /// Waits for logins that end previous passwords. `None` if the node does not use the cluster's users.
@@ -144,15 +151,11 @@ impl ClusterUsers {
                 "bad user name or password"
             })
         })?;
-        if entry
-            .user
-            .previous_hashes
-            .first()
-            .is_some_and(|oldest| **oldest != *used)
-        {
-            self.renewals.add(name, &used);
-        }
+        let oldest = entry.user.previous_hashes.first();
         Ok(Identity {
+            renewed_hash: oldest
+                .is_some_and(|oldest| **oldest != *used)
+                .then_some(used),
             account: Some(self.account_of(entry)),
             ..Identity::new(Some(name.into()), Proof::Cluster)
         })
@@ -167,16 +170,25 @@ impl ClusterUsers {
         password: &[u8],
         from: IpAddr,
     ) -> Result<Option<(Entry, Arc<str>)>, AuthError> {
+        let valid = Vec::from_iter(
+            valid
+                .iter()
+                .map(|hash| Arc::<str>::from(*hash))
+                .zip(cache_keys(valid.iter().copied())),
+        );
         let remembered = || {
-            let known = valid.iter().find(|hash| self.verified.has(hash, password));
-            known.map(|hash| Arc::from(*hash))
+            let known = valid
+                .iter()
+                .find(|(_, key)| self.verified.has(key, password));
+            known.map(|(hash, _)| Arc::clone(hash))
         };
         let verification = || {
-            let (name, password) = (name.to_owned(), password.to_vec());
-            let valid = Vec::from_iter(valid.iter().map(|hash| Arc::<str>::from(*hash)));
+            let (name, password, valid) = (name.to_owned(), password.to_vec(), valid.clone());
             let verified = Arc::clone(&self.verified);
             move || {
-                verify_slowly(valid, &password).inspect(|hash| verified.add(&name, hash, &password))
+                let (hash, key) = verify_slowly(valid, &password)?;
+                verified.add(&name, &key, &password);
+                Some(hash)
             }
         };
         match auth
@@ -278,10 +290,10 @@ fn role_rules(name: &str, text: Arc<str>) -> Arc<StoredRules> {
     StoredRules::new(text, |place| Refusal::Role(Arc::clone(&shown), place))
 }
 
-/// Finds the hash that a password fits.
-fn verify_slowly(valid: Vec<Arc<str>>, password: &[u8]) -> Option<Arc<str>> {
+/// Finds the first hash that a password fits. Each comes with its key in the cache.
+fn verify_slowly(valid: Vec<(Arc<str>, String)>, password: &[u8]) -> Option<(Arc<str>, String)> {
     let mut was_slow = false;
-    let found = valid.into_iter().find(|text| {
+    let found = valid.into_iter().find(|(text, _)| {
         Hash::parse(text).is_ok_and(|hash| {
             was_slow |= !hash.is_cheap();
             hash.verify(password)

@@ -86,8 +86,8 @@ impl Verified {
         ) else {
             return false;
         };
-        let valid = hashes(&entry.user)
-            .map(fingerprint)
+        let valid = cache_keys(hashes(&entry.user))
+            .map(|key| fingerprint(&key))
             .find(|valid| login.fingerprint[..] == *valid);
         valid.is_some_and(|valid| self.insert(&login.user, valid, digest))
     }
@@ -114,6 +114,17 @@ impl Table {
             ..Self::default()
         }
     }
+}
+
+/// The texts under which the hashes of a user are cached, newest first. Each includes the newer hashes: a password may fit
+/// several of them, and must count as the newest.
+pub(super) fn cache_keys<'a>(
+    hashes: impl Iterator<Item = &'a str>,
+) -> impl Iterator<Item = String> {
+    hashes.scan(String::new(), |key, hash| {
+        key.push_str(hash);
+        Some(key.clone())
+    })
 }
 
 fn fingerprint(hash: &str) -> [u8; 32] {

@@ -34,6 +34,8 @@ pub(super) enum SinksCommand {
         /// A file with the settings as a JSON object; `-` reads standard input.
         #[arg(long)]
         file: PathBuf,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Stop sending. Messages wait in the queue.
     Pause(Named),
@@ -87,7 +89,11 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
             let settings = pretty(&json!(sink.settings));
             (json!(sink), format!("{}\n{settings}", table(&[sink])))
         }
-        SinksCommand::Set { name, file } => {
+        SinksCommand::Set {
+            name,
+            file,
+            consent,
+        } => {
             let mut settings = read(&file).map_err(|why| bad_file(&file, why))?;
             if let Some(other) = settings
                 .insert("name".into(), json!(name))
@@ -98,7 +104,9 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                     format!("it is for the sink {other}: change or remove its `name`"),
                 ));
             }
-            post(settings.into())?
+            let asked = settings.into();
+            consent.check(costs::data::of_changing_sink(api, &asked))?;
+            post(asked)?
         }
         SinksCommand::Pause(Named { name }) => pause(&name, true)?,
         SinksCommand::Resume(Named { name }) => pause(&name, false)?,

@@ -172,8 +172,9 @@ fn change_of(
         .as_ref()
         .is_some_and(|known| !known.previous_hashes.is_empty());
     if let Some(known) = known {
-        let is_equal =
-            (&known.hash, &known.roles, &known.rules) == (&user.hash, &user.roles, &user.rules);
+        let is_equal = (&known.hash, &known.roles, &known.rules)
+            == (&user.hash, &user.roles, &user.rules)
+            && known.previous_hashes == user.previous_hashes;
         let is_behind = !is_equal || user.disabled && !known.disabled;
         let is_replaceable = yields(known.restored_ms, backup_ms);
         if is_behind && !is_replaceable || known.disabled && !user.disabled {

@@ -41,7 +41,8 @@ impl Rig {
             duties,
             state: GroupState::default(),
             routes: Routes::default(),
-            now_ms: 1_000,
+            // At the time 0, epochs begin with 1.
+            now_ms: 0,
             gone: Vec::new(),
             sequence: 0,
         }

@@ -90,6 +90,23 @@ fn a_file_and_its_export_lead_to_the_same_state() {
     );
     assert_eq!(block_on(code(first, device.login())), OK);
 
+    for _ in 0..2 {
+        set(
+            first,
+            "publish",
+            json!({ "topic": "fleet/1", "payload": "1", "qos": 1 }),
+        );
+    }
+    expect(
+        apply(
+            first,
+            "sinks: {hook: {queue_max_messages: 1}}",
+            "--merge --if-safe",
+        ),
+        1,
+        "holds 2 messages",
+    );
+
     let few = "users: {'no': {disabled: false}}\nroles: {}\nbans: []\n";
     for cost in [
         "removes 2 users",
@@ -124,6 +141,9 @@ fn a_bad_file_changes_nothing() {
     ] {
         expect(apply(node, &ALL.replace(good, bad), ""), 2, named);
     }
+    let many = String::from_iter((0..65).map(|number| format!("\n  s{number}: {{}}")));
+    expect(apply(node, &format!("sinks:{many}"), ""), 2, "at most 64");
+    expect(apply(node, "sinks:\n", "--prune"), 2, "is empty");
     expect(apply(node, "# nothing\n", "--prune"), 2, "sections");
     assert_eq!(get(node, "roles")["items"], json!([]));
 }
@@ -144,6 +164,15 @@ fn a_right_that_moves_between_roles_costs_no_message() {
         worker.subscribe("jobs", 1).await;
         expect(
             apply(node, &roles("other", "more"), "--if-safe"),
+            1,
+            "worker",
+        );
+        let mut crowd = Value::from_iter(
+            (0..900).map(|number| (format!("{number:0100}"), json!({ "roles": ["a"] }))),
+        );
+        crowd[&device.name] = json!({});
+        expect(
+            apply(node, &json!({ "users": crowd }).to_string(), "--if-safe"),
             1,
             "worker",
         );

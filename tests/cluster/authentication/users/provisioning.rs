@@ -59,6 +59,20 @@ fn the_previous_password_works_at_all_nodes_until_the_new_one_is_used_or_it_is_e
             assert_eq!(code(third, login(&name, old)).await, BAD);
         }
 
+        // A return to the earlier password ends the withdrawn one, also at a node that has cached it.
+        let other = fresh("u");
+        for (password, keeps) in [("first", false), ("withdrawn", true), ("first", true)] {
+            set(
+                first,
+                "users",
+                json!({ "name": other, "password": password, "keep_previous": keeps }),
+            );
+            assert_eq!(code(first, login(&other, "first")).await, OK);
+        }
+        wait_for("the end of the withdrawn password", || {
+            get(first, &format!("users/{other}"))["keeps_previous"].is_null()
+        });
+
         let newest = renew();
         assert_eq!(
             run(second, &format!("users set {name} --end-previous")).1,
@@ -80,6 +94,43 @@ fn the_previous_password_works_at_all_nodes_until_the_new_one_is_used_or_it_is_e
             .0,
             400
         );
+    });
+}
+
+#[test]
+fn a_client_that_is_refused_does_not_end_the_previous_secret() {
+    SHARED.run(async |cluster| {
+        let node = &cluster.nodes[0];
+        let [refused, accepted] = ["nobody", "*"].map(|id| {
+            Device::add(
+                node,
+                json!({ "rules": [{ "action": "connect", "clients": [id] }] }),
+            )
+        });
+        let names = file(&format!("{}\n{}", refused.name, accepted.name));
+        assert_eq!(
+            run(
+                node,
+                &format!("users generate {names} {names}.csv --replace --keep-previous")
+            )
+            .1,
+            Some(0)
+        );
+        let table = std::fs::read_to_string(format!("{names}.csv")).expect("a file");
+        for (line, is_accepted) in table.lines().skip(1).zip([false, true]) {
+            let cells = Vec::from_iter(line.split(','));
+            assert_eq!(
+                code(node, login(cells[0], cells[1])).await == OK,
+                is_accepted,
+                "{}",
+                cells[0]
+            );
+        }
+        let keeps = |device: &Device| {
+            get(node, &format!("users/{}", device.name))["keeps_previous"] == true
+        };
+        wait_for("the end of a previous secret", || !keeps(&accepted));
+        assert!(keeps(&refused));
     });
 }
 

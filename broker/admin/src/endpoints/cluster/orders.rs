@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use flotte_api::operations::{Drain, LogLevel};
+use flotte_api::parse_errors::plain;
 use flotte_config::log::Level;
 use flotte_mqtt::reason::ReasonCode;
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,7 @@ pub(crate) async fn drain(
         Err(error) => problem(
             error.status(),
             ErrorKind::InvalidRequest,
-            &error.body_text(),
+            &plain(&error.body_text()),
         ),
     }
 }
@@ -64,7 +65,7 @@ pub(crate) async fn log(
         Err(error) => problem(
             error.status(),
             ErrorKind::InvalidRequest,
-            &error.body_text(),
+            &plain(&error.body_text()),
         ),
     }
 }

@@ -10,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
+use flotte_api::parse_errors::plain;
 use flotte_api::publish::{Publish, Published};
 use flotte_cluster::wire::RetainResult;
 use flotte_config::Config;
@@ -106,7 +107,8 @@ async fn read(shared: &Arc<Shared>, request: Request) -> Result<Read, Invalid> {
 
 fn parse(body: Bytes, config: &Config) -> Result<Read, Invalid> {
     let parsed = Json::<Publish>::from_bytes(&body);
-    let Json(mut asked) = parsed.map_err(|why| Invalid::new(why.status(), why.body_text()))?;
+    let Json(mut asked) =
+        parsed.map_err(|why| Invalid::new(why.status(), plain(&why.body_text())))?;
     let payload = publish_check::take_payload(&mut asked)?;
     // The topic comes last, because a long line is cut.
     let summary = json!({ "bytes": payload.len(), "qos": asked.qos, "retain": asked.retain, "topic": asked.topic });

@@ -63,7 +63,13 @@ pub(super) async fn commit(
         obstacle(shared, "previous passwords", FeatureLevel::PREVIOUS_HASHES)
             .map_or(Ok(()), Err)?;
     }
-    if matches!(&change, Change::SetUsers(changes) if !changes.roles.is_empty()) {
+    let roles = match &change {
+        Change::SetUsers(changes) => {
+            Vec::from_iter(changes.roles.iter().map(|role| role.name.clone()))
+        }
+        _ => Vec::new(),
+    };
+    if !roles.is_empty() {
         obstacle(
             shared,
             "changes of roles and users in one step",
@@ -89,6 +95,11 @@ pub(super) async fn commit(
         Outcome::NotFound => unknown(object, &name),
         Outcome::PreconditionFailed => {
             let name = reply.user.unwrap_or_default().name;
+            let object = if roles.contains(&name) {
+                Object::Role
+            } else {
+                object
+            };
             preconditions::failed(object, &name, &precondition.unwrap_or_default())
         }
         Outcome::UnknownRole => {

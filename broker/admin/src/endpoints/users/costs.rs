@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use axum::Json;
-use axum::extract::State;
-use axum::response::Response;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
 use flotte_api::users::{AccessChange, AccessCosts, SetRole, UserRights};
 use flotte_auth::acl::{Rules, Subject};
 use flotte_auth::users::Accounts;
@@ -22,12 +22,13 @@ use flotte_mqtt::{ClientId, QoS};
 use flotte_text::visible::cut;
 use serde::{Deserialize, Serialize};
 
-use super::{roles, stored_rules};
+use super::{roles, stored_rules, upload};
 use crate::context::Context;
 use crate::endpoints::changes::invalid;
 use crate::endpoints::clients::{shares, stored_queues};
 use crate::erased;
 use crate::queries::{self, Query};
+use crate::server::audit::Summary;
 
 /// A node must answer within three seconds.
 const LOOK_MAX: Duration = Duration::from_secs(2);
@@ -36,11 +37,17 @@ const DURABLE_MAX: usize = 200;
 /// The queues of this many shared subscriptions are read.
 const SHARES_MAX: usize = 20;
 
+/// It takes as large a body as the change does.
 pub(crate) async fn costs(
     State(context): State<Context>,
-    Json(asked): Json<AccessChange>,
-) -> Result<Json<AccessCosts>, Response> {
-    let shared = &context.shared;
+    request: Request,
+) -> Result<Response, Response> {
+    let asked: AccessChange = upload(request).await?;
+    let summary = Extension(Summary(serde_json::json!(asked).to_string()));
+    Ok((summary, foresee(&context.shared, asked).await).into_response())
+}
+
+async fn foresee(shared: &Shared, asked: AccessChange) -> Result<Json<AccessCosts>, Response> {
     let change = change_of(&asked).map_err(|why| invalid(&why))?;
     let may_matter = shared.cluster().read_users(|users| match &change {
         Change::SetRole(role) => users.role(&role.name).is_some(),

@@ -22,6 +22,7 @@ use flotte_cluster::users::{
 };
 use flotte_core::session::wall_ms;
 use flotte_core::state::Shared;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -125,18 +126,10 @@ pub(crate) async fn set_batch(
     expected: Expected,
     request: Request,
 ) -> Response {
-    let UserBatch { items, roles } =
-        match tokio::time::timeout(UPLOAD_MAX, Json::from_request(request, &())).await {
-            Ok(Ok(Json(batch))) => batch,
-            Ok(Err(rejection)) => return rejection.into_response(),
-            Err(_) => {
-                return problem(
-                    StatusCode::REQUEST_TIMEOUT,
-                    ErrorKind::InvalidRequest,
-                    &format!("the body did not arrive within {UPLOAD_MAX:?}"),
-                );
-            }
-        };
+    let UserBatch { items, roles } = match upload(request).await {
+        Ok(batch) => batch,
+        Err(refusal) => return refusal,
+    };
     if items.len() > check::BATCH_USERS_MAX {
         return invalid(&format!(
             "`items` may have at most {} users",
@@ -187,6 +180,21 @@ pub(crate) async fn remove(
 ) -> Result<StatusCode, Response> {
     commit(&context.shared, Change::RemoveUser(name), expected).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Reads a body of up to 2 MiB.
+async fn upload<T: DeserializeOwned>(request: Request) -> Result<T, Response> {
+    let body = tokio::time::timeout(UPLOAD_MAX, Json::from_request(request, &())).await;
+    let detail = format!("the body did not arrive within {UPLOAD_MAX:?}");
+    let body = body.map_err(|_| {
+        problem(
+            StatusCode::REQUEST_TIMEOUT,
+            ErrorKind::InvalidRequest,
+            &detail,
+        )
+    })?;
+    body.map(|Json(body)| body)
+        .map_err(IntoResponse::into_response)
 }
 
 async fn set_all(

@@ -55,6 +55,8 @@ pub struct Import {
     pub ignored: Vec<String>,
     /// The roles that the file defines, with their rules.
     pub roles: Vec<(String, Vec<Value>)>,
+    /// This role must stay behind all others.
+    pub last_role: Option<String>,
     /// What works differently here, or not at all.
     pub warnings: Vec<String>,
 }

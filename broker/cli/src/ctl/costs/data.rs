@@ -14,6 +14,7 @@ use flotte_api::subscriptions::{Share, Subscription};
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics};
 use flotte_text::visible::Visible;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{Costs, counted};
 use crate::ctl::PAGE;
@@ -187,6 +188,52 @@ pub fn of_removing_sink(api: &Api, name: &str) -> Costs {
         costs.push(format!(
             "the sink {name} is down, so it may hold messages: {}",
             Visible(why)
+        ));
+    }
+    Ok(costs)
+}
+
+/// A lane that is above its new limit drops messages. `asked` is the body of the change.
+pub fn of_changing_sink(api: &Api, asked: &Value) -> Costs {
+    let [messages_max, bytes_max] =
+        ["queue_max_messages", "queue_max_bytes"].map(|field| asked[field].as_u64());
+    let name = asked["name"]
+        .as_str()
+        .filter(|_| messages_max.or(bytes_max).is_some());
+    let Some(Sink {
+        settings,
+        queue,
+        dead,
+        ..
+    }) = name
+        .map(|name| named(api, "sinks", name))
+        .transpose()?
+        .flatten()
+    else {
+        return Ok(Vec::new());
+    };
+    let messages_max = messages_max.filter(|max| {
+        settings
+            .queue_max_messages
+            .is_none_or(|before| *max < before.into())
+    });
+    let bytes_max = bytes_max.filter(|max| *max < settings.queue_max_bytes);
+    let mut costs = Vec::new();
+    if messages_max.is_some_and(|max| max < queue.messages)
+        || bytes_max.is_some_and(|max| max < queue.bytes)
+    {
+        costs.push(format!(
+            "the sink {} holds {} ({}): a lane that is above the new limit drops messages",
+            settings.name,
+            counted(queue.messages, "message"),
+            size(queue.bytes)
+        ));
+    }
+    if bytes_max.is_some() && dead > 0 {
+        costs.push(format!(
+            "the lower limit also counts for {} of the sink {}",
+            counted(dead, "dead letter"),
+            settings.name
         ));
     }
     Ok(costs)

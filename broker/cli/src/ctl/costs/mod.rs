@@ -77,7 +77,7 @@ pub(super) fn of_access(api: &Api, change: &AccessChange) -> Costs {
             answer.costs.iter().map(|cost| Visible(cost).to_string()),
         )),
         // The command itself reports a bad request, or a missing right.
-        Err(CtlError::Rejected(why)) if why.is_of_caller() => Ok(Vec::new()),
+        Err(CtlError::Rejected(why)) if why.is_of_request() || why.is_of_login() => Ok(Vec::new()),
         Err(CtlError::Unknown(_)) => Err(CtlError::Refused(
             "the version of this node cannot tell it".into(),
         )),

@@ -65,16 +65,19 @@ impl File {
         };
         let text = text_file::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
         let options = serde_saphyr::options! {
-            strict_booleans: true,
-            budget: serde_saphyr::budget! {
-                max_events: 2 * NODES_MAX,
-                max_nodes: NODES_MAX,
-                max_aliases: NODES_MAX,
-                max_merge_keys: NODES_MAX,
-                max_total_scalar_bytes: FILE_BYTES_MAX as usize,
-                enforce_alias_anchor_ratio: false,
-            },
-        };
+                    strict_booleans: true,
+        reject_unsupported_tags: true,
+                    budget: serde_saphyr::budget! {
+                        max_events: 2 * NODES_MAX,
+                        max_nodes: NODES_MAX,
+                        // The longest user name, with escapes.
+                        simple_key_max_lookahead: 8 << 10,
+                        max_aliases: NODES_MAX,
+                        max_merge_keys: NODES_MAX,
+                        max_total_scalar_bytes: FILE_BYTES_MAX as usize,
+                        enforce_alias_anchor_ratio: false,
+                    },
+                };
         // A snippet could show a password that stands in the file by mistake.
         let unreadable = |error: serde_saphyr::Error| {
             error
@@ -83,11 +86,23 @@ impl File {
         };
         let content: Value =
             serde_saphyr::from_str_with_options(&text, options).map_err(unreadable)?;
-        if !content.is_object() {
-            return Err("expected the sections `roles`, `users`, `sinks` or `bans`".into());
+        let sections = content
+            .as_object()
+            .ok_or("expected the sections `roles`, `users`, `sinks` or `bans`")?;
+        if let Some((name, _)) = sections.iter().find(|(_, section)| section.is_null()) {
+            let none = if name == "bans" { "[]" } else { "{}" };
+            return Err(format!(
+                "the section {name:?} is empty: write {none} for none, or leave it out"
+            ));
         }
         let file: Self = serde_path_to_error::deserialize(content).map_err(|error| {
-            Visible(format!("{}: {}", error.path(), plain(error.inner()))).to_string()
+            let why = plain(error.inner());
+            let hint = if why.ends_with("expected a string") {
+                ": put it in quotes"
+            } else {
+                ""
+            };
+            Visible(format!("{}: {why}{hint}", error.path())).to_string()
         })?;
         file.check().map(|()| file)
     }

@@ -9,8 +9,9 @@ mod steps;
 use std::path::PathBuf;
 
 use clap::Args;
-use flotte_api::Exit;
+use flotte_api::me::Me;
 use flotte_api::output::note;
+use flotte_api::{Exit, Failure as _};
 use serde_json::json;
 
 use super::costs::Consent;
@@ -40,6 +41,14 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn run(self, api: &Api, json: bool) -> Result<Exit, CtlError> {
+        self.apply(api, json).map_err(|error| match error.exit() {
+            // That code means "differs" here.
+            Exit::Refused if self.diff => bad_file(&self.file, error),
+            _ => error,
+        })
+    }
+
+    fn apply(&self, api: &Api, json: bool) -> Result<Exit, CtlError> {
         let refused = |why: String| bad_file(&self.file, why + "; nothing was changed");
         let file = File::read(&self.file).map_err(refused)?;
         let mode = Mode {
@@ -47,12 +56,19 @@ impl Arguments {
             merges: self.merge,
         };
         let mut plan = Plan::new(&file, &State::for_file(api, &file)?, mode).map_err(refused)?;
-        plan.check_sinks(api)?.map_err(refused)?;
+        if self.diff && api.get::<Me>("/me", &[])?.role == "viewer" {
+            note(
+                "warning: with a viewer's token, the node neither checks sinks nor tells what new rights cost",
+            );
+        } else {
+            plan.check_sinks(api)?.map_err(refused)?;
+        }
         if !json {
             write(&String::from_iter(
                 plan.changes.iter().map(ToString::to_string),
             ))?;
         }
+        steps::check_level(api, &plan)?;
         let costs = costs::of(api, &plan);
         if self.diff {
             costs?

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use flotte_api::sinks::SinkSettings;
+use flotte_api::sinks::{HttpTarget, SinkSettings};
+use flotte_cluster_sinks::SINKS_MAX;
+use flotte_cluster_users::check::ROLES_MAX;
 use flotte_text::visible::Visible;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -100,6 +102,23 @@ impl Plan {
                 mode,
             );
         }
+        for (kind, stored, max) in [
+            (Kind::Role, &state.roles, ROLES_MAX),
+            (Kind::Sink, &state.sinks, SINKS_MAX),
+        ] {
+            if stored.len()
+                + plan
+                    .of(kind)
+                    .filter(|change| change.before.is_none())
+                    .count()
+                > max
+            {
+                return Err(format!(
+                    "a cluster has at most {max} {}s, including those that are removed at the end",
+                    kind.noun()
+                ));
+            }
+        }
         plan.check_roles(state).map(|()| plan)
     }
 
@@ -134,6 +153,11 @@ impl Plan {
             );
             after.extend(given);
             after.remove("name");
+            if let Some(http) = after.get_mut("http")
+                && let Ok(target) = serde_json::from_value::<HttpTarget>(http.clone())
+            {
+                http["format"] = json!(target.format_or_default());
+            }
             if before != Some(&after) {
                 self.add(kind, name, before, Some(after));
             }
@@ -213,6 +237,11 @@ impl Plan {
             let mut checked: Fields = match api.post("/sink-checks", &change.body()) {
                 Err(CtlError::Rejected(why)) if why.is_of_request() => {
                     return Ok(Err(format!("the sink {:?}: {why}", change.name)));
+                }
+                Err(CtlError::Unknown(_)) => {
+                    return Err(CtlError::Refused(
+                        "the node is too old for this command: upgrade it".into(),
+                    ));
                 }
                 answer => answer?,
             };
@@ -301,6 +330,16 @@ impl fmt::Display for Change {
             self.kind.noun(),
             Visible(&self.name)
         )?;
+        for (name, value) in self
+            .after
+            .iter()
+            .flatten()
+            .filter(|_| self.before.is_none())
+        {
+            if !value.is_null() && *value != json!([]) {
+                writeln!(out, "    {name}: {}", Visible(value.to_string()))?;
+            }
+        }
         let both = self.before.iter().zip(&self.after);
         for name in
             BTreeSet::from_iter(both.flat_map(|(before, after)| before.keys().chain(after.keys())))

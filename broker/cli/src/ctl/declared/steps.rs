@@ -3,8 +3,10 @@
 use std::time::SystemTime;
 
 use flotte_api::output::note;
+use flotte_api::status::Status;
 use flotte_auth::acl::unfit_name;
-use flotte_cluster_users::check::BATCH_USERS_MAX;
+use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_users::check::{BATCH_USERS_MAX, has_connect_rule};
 use serde_json::{Value, json};
 
 use super::file::time_of;
@@ -18,19 +20,17 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     let post =
         |path: &str, body: &Value| api.post_within::<Value>(path, body, CHANGE_MAX).map(drop);
-    let (new, changed): (Vec<_>, Vec<_>) =
-        plan.set(Kind::Role).partition(|role| role.before.is_none());
-    new.iter()
+    let is_joint = needs_one_step(plan);
+    let (joint, single): (Vec<_>, Vec<_>) = plan
+        .set(Kind::Role)
+        .partition(|role| is_joint && role.before.is_some());
+    single
+        .iter()
         .try_for_each(|role| post("/roles", &role.body()))?;
-    // A right may move between roles, or between a role and its users. Queued messages would be dropped while it is missing.
     let (mut roles, mut batches) = (
-        Vec::from_iter(changed.iter().map(|role| role.body())),
+        Vec::from_iter(joint.iter().map(|role| role.body())),
         batches(plan),
     );
-    if let ([role], false) = (&roles[..], plan.set(Kind::User).any(has_other_rights)) {
-        post("/roles", role)?;
-        roles.clear();
-    }
     if batches.is_empty() && !roles.is_empty() {
         batches.push(Vec::new());
     }
@@ -61,6 +61,34 @@ pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
         }
     }
     Ok(())
+}
+
+/// Refuses a plan that would fail halfway, because the cluster is not upgraded yet.
+pub(super) fn check_level(api: &Api, plan: &Plan) -> Result<(), CtlError> {
+    let has_connect_rules = plan
+        .changes
+        .iter()
+        .any(|change| has_connect_rule(&change.field("rules")[1].to_string()));
+    let needed = FeatureLevel::ROLES_IN_BATCHES
+        .max(FeatureLevel::CONNECT_RULES)
+        .number();
+    if (has_connect_rules || needs_one_step(plan))
+        && api.get::<Status>("/status", &[])?.feature_level < needed
+    {
+        return Err(CtlError::Refused(format!(
+            "`connect` rules, and several changes of rights in one step, need feature level {needed}: upgrade all nodes; nothing was changed"
+        )));
+    }
+    Ok(())
+}
+
+/// A right may move between roles, or between a role and its users. Queued messages would be dropped while it is missing.
+fn needs_one_step(plan: &Plan) -> bool {
+    let roles = plan
+        .set(Kind::Role)
+        .filter(|role| role.before.is_some())
+        .count();
+    roles > 1 || roles == 1 && plan.set(Kind::User).any(has_other_rights)
 }
 
 /// Whether the roles or rules of a user change. A new user may be connected by another login method.
@@ -100,7 +128,7 @@ fn new_ban(ban: &Change) -> Value {
         .as_str()
         .and_then(time_of)
         .map(|end| end.duration_since(SystemTime::now()).unwrap_or_default());
-    let duration_s = left.map(|left| left.as_secs().clamp(1, u32::MAX.into()));
+    let duration_s = left.map(|left| (left.as_secs() + 1).clamp(1, u32::MAX.into()));
     json!({ "kind": kind, "value": value, "reason": reason, "duration_s": duration_s })
 }
 

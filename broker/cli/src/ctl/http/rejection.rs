@@ -32,9 +32,9 @@ impl Rejection {
         }
     }
 
-    /// Whether the status is 4xx.
-    pub(crate) fn is_of_caller(&self) -> bool {
-        matches!(self.document["status"].as_u64(), Some(400..500))
+    /// Whether the caller lacks a token or a role.
+    pub(crate) fn is_of_login(&self) -> bool {
+        matches!(self.document["status"].as_u64(), Some(401 | 403))
     }
 
     /// Whether the node finds the content of the request invalid.

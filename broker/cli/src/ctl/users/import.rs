@@ -45,6 +45,9 @@ pub(in crate::ctl) struct ImportArguments {
     /// The role for the rows of EMQX that have `is_superuser`. A user whose row says false loses it.
     #[arg(long, value_name = "ROLE")]
     superuser_role: Option<String>,
+    /// A replaced password or secret logs in until the new one is first used.
+    #[arg(long)]
+    keep_previous: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -67,6 +70,9 @@ pub(in crate::ctl) struct GenerateArguments {
     /// Also replace the passwords and secrets of users that exist.
     #[arg(long)]
     replace: bool,
+    /// A replaced password or secret logs in until the new one is first used.
+    #[arg(long, requires = "replace")]
+    keep_previous: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -90,14 +96,14 @@ impl ImportArguments {
             name,
             rules: Some(rules),
         }));
-        self.consent.check(
-            replaced_roles(api, &roles)
-                .and_then(|costs| Ok([costs, lost_roles(api, &rows)?].concat())),
-        )?;
+        self.consent
+            .check(replaced_roles(api, &roles).and_then(|costs| {
+                Ok([costs, lost_roles(api, &rows)?, lost_rules(api, &rows)?].concat())
+            }))?;
         for role in &roles {
             api.post_within::<Value>("/roles", &json!(role), CHANGE_MAX)?;
         }
-        send(api, json, rows, "run the command again")
+        send(api, json, rows, self.keep_previous, "run the command again")
     }
 }
 
@@ -142,9 +148,15 @@ impl GenerateArguments {
             api,
             json,
             rows,
+            self.keep_previous,
             &format!(
-                "finish with `flotte ctl users import {}`",
-                self.secrets.display()
+                "finish with `flotte ctl users import {}{}`",
+                self.secrets.display(),
+                if self.keep_previous {
+                    " --keep-previous"
+                } else {
+                    ""
+                }
             ),
         )
     }
@@ -181,7 +193,10 @@ fn read(
         for role in more_roles {
             let roles = row.roles.get_or_insert_default();
             if !roles.contains(role) {
-                roles.push(role.clone());
+                let last = roles
+                    .iter()
+                    .position(|held| Some(held) == import.last_role.as_ref());
+                roles.insert(last.unwrap_or(roles.len()), role.clone());
                 row.check().map_err(|why| bad_row(path, row, &why))?;
             }
         }
@@ -211,7 +226,7 @@ fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(
         .map(|row| row.name.as_str());
     let mut holders = stored(api, names.collect(), |user| !user.roles.is_empty())?;
     let Some(role) = superuser_role else {
-        if let Some((name, roles)) = holders.first_key_value() {
+        if let Some((name, User { roles, .. })) = holders.first_key_value() {
             note(format_args!(
                 "warning: users with `is_superuser` false keep their roles ({} of them; {name:?} has {}): to take one away, name it with --superuser-role",
                 holders.len(),
@@ -227,6 +242,7 @@ fn demote(api: &Api, rows: &mut [Row], superuser_role: Option<&str>) -> Result<(
     for row in rows {
         if let Some(mut roles) = holders
             .remove(&row.name)
+            .map(|user| user.roles)
             .filter(|roles| roles.iter().any(|held| held == role))
         {
             roles.retain(|held| held != role);
@@ -267,6 +283,16 @@ fn warn_of_rows(api: &Api, rows: &[Row]) -> Result<usize, CtlError> {
     let known = stored(api, bare.clone(), |user| {
         user.credential != Credential::None
     })?;
+    if let Some(row) = rows
+        .iter()
+        .find(|row| row.line == 0 && known.contains_key(&row.name))
+    {
+        note(format_args!(
+            "warning: users keep a password that the file lacks: {}, such as {:?}",
+            known.len(),
+            row.name
+        ));
+    }
     bare.retain(|name| !known.contains_key(*name));
     if let Some(first) = bare.first() {
         note(format_args!(
@@ -285,12 +311,35 @@ fn lost_roles(api: &Api, rows: &[Row]) -> Costs {
         .map(|row| row.name.as_str());
     let holders = stored(api, names.collect(), |user| !user.roles.is_empty())?;
     let mut losers = rows.iter().filter_map(|row| {
-        let (before, after) = (holders.get(&row.name)?, row.roles.as_ref()?);
+        let (before, after) = (&holders.get(&row.name)?.roles, row.roles.as_ref()?);
         Some((&row.name, before.iter().find(|role| !after.contains(role))?))
     });
     let cost = |(name, role), count: usize| {
         format!(
             "users lose roles ({count} of them; {name:?} loses {role}): queued messages that they may no longer receive are dropped"
+        )
+    };
+    let first = losers.next();
+    Ok(Vec::from_iter(
+        first.map(|first| cost(first, 1 + losers.count())),
+    ))
+}
+
+/// The rules of a row replace those of its user.
+fn lost_rules(api: &Api, rows: &[Row]) -> Costs {
+    let rows = || rows.iter().filter(|row| row.rules.is_some());
+    let holders = stored(api, rows().map(|row| row.name.as_str()).collect(), |user| {
+        !user.rules.is_empty()
+    })?;
+    let mut losers = rows().filter(|row| {
+        holders
+            .get(&row.name)
+            .is_some_and(|user| Some(&user.rules) != row.rules.as_ref())
+    });
+    let cost = |first: &Row, count: usize| {
+        format!(
+            "users lose their own rules ({count} of them, such as {:?})",
+            first.name
         )
     };
     let first = losers.next();
@@ -316,12 +365,12 @@ fn first_with_credential<'a>(api: &Api, rows: &'a [Row]) -> Result<Option<&'a Ro
     Ok(rows.iter().find(|row| taken.contains_key(&row.name)))
 }
 
-/// The roles of each user that has one of the names, and `is_meant`. It reads only the pages that may hold such a name.
+/// Each user that has one of the names, and `is_meant`. It reads only the pages that may hold such a name.
 fn stored(
     api: &Api,
     names: BTreeSet<&str>,
     is_meant: fn(&User) -> bool,
-) -> Result<BTreeMap<String, Vec<String>>, CtlError> {
+) -> Result<BTreeMap<String, User>, CtlError> {
     let (mut found, mut cursor) = (BTreeMap::new(), String::new());
     for name in &names {
         while cursor.as_str() < *name {
@@ -335,7 +384,7 @@ fn stored(
                 .items
                 .into_iter()
                 .filter(|user| names.contains(user.name.as_str()) && is_meant(user));
-            found.extend(meant.map(|user| (user.name, user.roles)));
+            found.extend(meant.map(|user| (user.name.clone(), user)));
             match page.next {
                 Some(next) => cursor = next,
                 None => return Ok(found),
@@ -356,7 +405,13 @@ fn save_secrets(path: &Path, rows: &mut [Row]) -> io::Result<()> {
     written.inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
-fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Exit, CtlError> {
+fn send(
+    api: &Api,
+    json: bool,
+    rows: Vec<Row>,
+    keep_previous: bool,
+    after_failure: &str,
+) -> Result<Exit, CtlError> {
     let without_credential = warn_of_rows(api, &rows)?;
     let (all, mut rows) = (rows.len(), rows.into_iter());
     let (mut sum, mut shown) = (UserBatchResult::default(), Instant::now());
@@ -368,7 +423,7 @@ fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Ex
         }
         let result = api.post_within::<UserBatchResult>(
             "/user-batches",
-            &json!(next_batch(&mut rows)),
+            &json!(next_batch(&mut rows, keep_previous)),
             CHANGE_MAX,
         );
         let result = result.inspect_err(|_| note(format_args!("{progress}: {after_failure}")))?;
@@ -390,7 +445,7 @@ fn send(api: &Api, json: bool, rows: Vec<Row>, after_failure: &str) -> Result<Ex
     Ok(Exit::Done)
 }
 
-fn next_batch(rows: &mut impl Iterator<Item = Row>) -> UserBatch {
+fn next_batch(rows: &mut impl Iterator<Item = Row>, keep_previous: bool) -> UserBatch {
     let (mut items, mut bytes, mut passwords) = (Vec::new(), 0, 0);
     while items.len() < BATCH_USERS_MAX
         && bytes < BATCH_BYTES_MAX
@@ -410,6 +465,8 @@ fn next_batch(rows: &mut impl Iterator<Item = Row>) -> UserBatch {
             .map_or(0, |rules| json!(rules).to_string().len());
         passwords += usize::from(row.password.is_some());
         items.push(SetUser {
+            keep_previous: (keep_previous && (row.password.is_some() || row.hash.is_some()))
+                .then_some(true),
             name: row.name,
             password: row.password,
             password_hash: row.hash,

@@ -102,6 +102,10 @@ pub(super) fn run(api: &Api, json: bool, command: Option<UsersCommand>) -> Resul
         Some(UsersCommand::Show(Named { name })) => get(&name)?,
         Some(UsersCommand::Set(arguments)) => {
             let (consent, is_new, user) = (arguments.consent, arguments.new, arguments.request()?);
+            // A mistyped name must fail, and not create a user.
+            if user.keep_previous.is_some() {
+                get(&user.name)?;
+            }
             // A node of 0.5.0 ignores the precondition.
             if is_new && get(&user.name).is_ok() {
                 return Err(CtlError::Refused(format!(

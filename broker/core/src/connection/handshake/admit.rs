@@ -30,6 +30,8 @@ pub(in crate::connection) struct Admitted {
     pub(super) is_on_trial: bool,
     pub(in crate::connection) subject: Arc<Subject>,
     pub(super) proof: Proof,
+    /// As in the identity.
+    pub(super) renewed_hash: Option<Arc<str>>,
     pub(in crate::connection) keep_alive_s: u16,
     pub(in crate::connection) expiry_s: u32,
     pub(in crate::connection) will: Option<OutboxMessage>,
@@ -115,6 +117,7 @@ impl Arrival {
             assigned,
             is_on_trial,
             proof: identity.proof,
+            renewed_hash: identity.renewed_hash,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
             will: will.map(|(topic, will)| will::with_author(shared, will, &topic, &subject)),

@@ -38,6 +38,7 @@ impl Arrival {
         let mut subject = Subject::new(None, client.clone(), None);
         subject.own_rules = Some(OwnRules::allowing_all());
         Ok(Admitted {
+            renewed_hash: None,
             is_on_trial: false,
             topic_ids: Vec::new(),
             arrived: bridging

@@ -321,6 +321,13 @@ impl Arrival {
             return None;
         }
         counter!("flotte_connects_total", "result" => "accepted").increment(1);
+        if let Some((hash, user)) = admitted
+            .renewed_hash
+            .as_ref()
+            .zip(subject.username.as_ref())
+        {
+            shared.auth.note_renewal(user, hash);
+        }
         let early_acks = super::EarlyAcks::new(&shared, admitted.will.as_ref());
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);

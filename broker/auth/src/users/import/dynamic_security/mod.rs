@@ -12,6 +12,7 @@ use flotte_cluster_users::check::ROLE_NAME_BYTES_MAX;
 use serde_json::{Value, json};
 
 use super::{Import, Row};
+use crate::Hash;
 use crate::acl::{OwnRules, Refusal};
 use file::{Client, File, Held};
 use rules::{Lists, Rule};
@@ -98,7 +99,7 @@ impl<'a> Translation<'a> {
             if self.roles.contains_key(role.rolename.as_str()) {
                 continue;
             }
-            let (lists, problems) = Lists::of(role, file.change_index.is_some());
+            let (lists, problems) = Lists::of(role, file.change_index.is_none());
             let name = self.add_role(&role.rolename, lists.publish.iter().chain(&lists.subscribe));
             let renamed = (name != role.rolename).then(|| format!("it is called {name} here"));
             let warnings = renamed.into_iter().chain(problems);
@@ -106,6 +107,16 @@ impl<'a> Translation<'a> {
                 .warnings
                 .extend(warnings.map(|text| format!("the role {:?}: {text}", role.rolename)));
             self.roles.insert(&role.rolename, (name, lists));
+        }
+        if file.defaults.subscribe
+            || self
+                .roles
+                .values()
+                .any(|(_, lists)| !lists.subscribe.is_empty())
+        {
+            self.import.warnings.push(
+                "who may subscribe to a topic may also join its shared subscriptions here".into(),
+            );
         }
         if !file.groups.is_empty() {
             self.import
@@ -154,6 +165,7 @@ impl<'a> Translation<'a> {
             "what `defaultACLAccess` allows, so keep it last",
             rules::of_defaults(&file.defaults),
         );
+        self.import.last_role.clone_from(&last);
         first.into_iter().chain(names).chain(last).collect()
     }
 
@@ -181,7 +193,10 @@ impl<'a> Translation<'a> {
         };
         Row {
             name: client.username.clone(),
-            hash: client.hash(),
+            // Mosquitto stores the hash of an empty password, but lets nobody in with it.
+            hash: client
+                .hash()
+                .filter(|hash| !Hash::parse(hash).is_ok_and(|hash| hash.verify(b""))),
             // A second import must not enable a user who was disabled here.
             disabled: client.disabled.then_some(true),
             roles: Some(roles),

@@ -53,8 +53,8 @@ pub(super) struct Lists {
 }
 
 impl Lists {
-    /// Also returns what it cannot translate. Mosquitto `has_placeholders` since 2.1.
-    pub(super) fn of(role: &Role, has_placeholders: bool) -> (Self, Vec<String>) {
+    /// Also returns what it cannot translate.
+    pub(super) fn of(role: &Role, is_of_2_0: bool) -> (Self, Vec<String>) {
         let (mut lists, mut problems) = (Self::default(), Vec::new());
         let mut acls = Vec::from_iter(
             role.acls
@@ -74,6 +74,12 @@ impl Lists {
                 }
             };
             match rule_of(acl, action, kind == "subscribeliteral") {
+                // There, this pattern covers the topics with `$` too.
+                Ok(rule) if is_of_2_0 && kind == "subscribepattern" && acl.topic == "#" => list
+                    .push(Rule {
+                        filter: None,
+                        ..rule
+                    }),
                 Ok(rule) => list.push(rule),
                 Err(why) => problems.push(left_out(acl, why)),
             }
@@ -81,11 +87,19 @@ impl Lists {
         let topics = || role.acls.iter().map(|acl| acl.topic.as_str());
         let changes = [
             (
+                is_of_2_0
+                    && role
+                        .acls
+                        .iter()
+                        .any(|acl| !acl.allow && acl.topic.starts_with('+')),
+                "a deny that begins with `+` covers no topic that begins with `$` here",
+            ),
+            (
                 role.allowwildcardsubs == Some(false),
                 "`allowwildcardsubs` is left out: Flotte decides by the topics of a filter",
             ),
             (
-                !has_placeholders && topics().any(has_placeholder),
+                is_of_2_0 && topics().any(has_placeholder),
                 "`%u` and `%c` stand for the user and the client id here, as in Mosquitto 2.1",
             ),
             (

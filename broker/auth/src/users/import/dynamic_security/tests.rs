@@ -4,7 +4,6 @@
 use flotte_mqtt::QoS;
 
 use super::*;
-use crate::Hash;
 use crate::acl::{Acl, Subject};
 
 const REAL: &str = include_str!("written-by-2.0.11.json");
