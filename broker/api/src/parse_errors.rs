@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-const WORDS: [(&str, &str); 24] = [
+const WORDS: [(&str, &str); 25] = [
     (
         "Failed to deserialize the JSON body into the target type: ",
         "",
@@ -48,6 +48,7 @@ const WORDS: [(&str, &str); 24] = [
     ("invalid value: ", "found "),
     ("unknown variant", "unknown value"),
     ("expected a sequence", "expected a list"),
+    ("expected a string", "expected a string in quotes"),
     ("expected a map", "expected an object"),
     ("expected u8", "expected a whole number from 0 to 255"),
     ("expected u16", "expected a whole number from 0 to 65535"),

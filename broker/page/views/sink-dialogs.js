@@ -111,17 +111,19 @@ function changeOf(values, sink) {
 
 /**
  * @param {Sink} sink
- * @param {{queue_max_messages: number | null, queue_max_bytes: number}} settings
+ * @param {{queue_max_messages: number | null, queue_max_bytes: number, overflow: string}} settings
  * @returns {Promise<string[]>}
  */
 async function limitCosts(sink, settings) {
   const { queue, dead } = await request("GET", pathOf("sink", sink.name));
+  /** @param {string} limit */
+  const isLower = (limit) => (settings[limit] ?? Infinity) < (sink[limit] ?? Infinity);
   /** @type {(limit: string, used: number) => boolean} */
-  const cuts = (limit, used) => (settings[limit] ?? Infinity) < Math.min(used, sink[limit] ?? Infinity);
+  const cuts = (limit, used) => (isLower(limit) || settings.overflow !== sink.overflow) && (settings[limit] ?? Infinity) < used;
   return [
     (cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes)) &&
-      `the sink holds ${plural(queue.messages, "message")}: a lane that is above the new limit drops messages`,
-    dead > 0 && cuts("queue_max_bytes", Infinity) && `the lower limit also counts for ${plural(dead, "dead letter")}`,
+      `the sink holds ${plural(queue.messages, "message")}: with these settings, a lane that is above its limit drops messages`,
+    dead > 0 && isLower("queue_max_bytes") && `the lower limit also counts for ${plural(dead, "dead letter")}`,
   ].filter(Boolean);
 }
 
@@ -210,12 +212,8 @@ export function askResend(sink) {
 export function askDrop(sink) {
   return confirm({
     title: `Drop ${plural(sink.dead, "dead letter")}?`,
-    text: "All dead letters of the sink are deleted for good.",
+    text: "All dead letters of the sink are deleted for good, also those that arrive until you confirm.",
     verb: "Drop",
-    async costs() {
-      const { dead } = await request("GET", pathOf("sink", sink.name));
-      return dead > sink.dead ? [`there are now ${plural(dead, "dead letter")}`] : [];
-    },
     run: () => request("DELETE", `${pathOf("sink", sink.name)}/dead`).then(() => "The dead letters are dropped."),
   });
 }

@@ -197,7 +197,7 @@ impl Users {
         if let Some(mut user) = self.user(&used.name)
             && previous::end_before(&mut user, &used.hash)
         {
-            (user.version, user.restored_ms) = (place.version(), 0);
+            user.version = place.version();
             self.insert_user(&user, PackedUser::new(&user));
         }
     }

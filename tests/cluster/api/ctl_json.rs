@@ -63,6 +63,8 @@ const STEPS: &[(&str, i32, &str)] = &[
     ("sinks dead s", 0, "/items"),
     ("sinks dead s --drop", 0, "/dropped"),
     ("sinks resend s", 0, "/paused"),
+    ("export", 0, "/sinks/s/http"),
+    ("apply FILE.yaml --prune --diff", 1, "/changes/0/before"),
     ("sinks remove s", 0, "/removed"),
     ("traces list", 0, "/items/0/id"),
     ("traces delete TRACE", 0, "/deleted"),
@@ -138,6 +140,7 @@ fn every_command_prints_one_document() {
     let sink =
         json!({ "topics": ["sunk"], "http": { "url": format!("http://{}/none", other.admin()) } });
     std::fs::write(format!("{file}.json"), sink.to_string()).expect("it is written");
+    std::fs::write(format!("{file}.yaml"), "sinks: {}").expect("it is written");
     let trace = admin::post(node.admin(), "/api/v1/traces", &json!({ "client": "x" }));
     let trace: Value = serde_json::from_str(&trace.expect("an answer").1).expect("JSON");
     let filled = |line: &str| {

@@ -122,8 +122,12 @@ pub(super) fn cache_keys<'a>(
     hashes: impl Iterator<Item = &'a str>,
 ) -> impl Iterator<Item = String> {
     hashes.scan(String::new(), |key, hash| {
-        key.push_str(hash);
-        Some(key.clone())
+        let own = format!("{key}{hash}");
+        // A secret is checked before the cache.
+        if !super::secret::is_hash(hash) {
+            key.clone_from(&own);
+        }
+        Some(own)
     })
 }
 

@@ -162,7 +162,7 @@ pub(super) async fn restore(
 
 /// What a user of the backup changes, given the cluster's user of that name.
 fn change_of(
-    user: UserRecord,
+    mut user: UserRecord,
     known: Option<UserRecord>,
     backup_ms: u64,
     report: &mut OwnUsers,
@@ -172,6 +172,11 @@ fn change_of(
         .as_ref()
         .is_some_and(|known| !known.previous_hashes.is_empty());
     if let Some(known) = known {
+        // No backup brings back what a login with the same hash has ended.
+        if known.hash == user.hash {
+            user.previous_hashes
+                .retain(|hash| known.previous_hashes.contains(hash));
+        }
         let is_equal = (&known.hash, &known.roles, &known.rules)
             == (&user.hash, &user.roles, &user.rules)
             && known.previous_hashes == user.previous_hashes;

@@ -263,10 +263,11 @@ fn an_unwanted_route_is_withdrawn_unless_a_subscriber_returns() {
 #[test]
 fn a_jump_of_the_time_during_a_comparison_does_not_delay_the_next() {
     let mut rig = Rig::new();
+    rig.apply(vec![open("a", None)]);
     rig.route(100);
     rig.now_ms += 86_400_000;
     rig.route(1_000);
-    rig.apply(vec![open("a", None), subscribe("a", 1, &["x"])]);
+    rig.apply(vec![subscribe("a", 1, &["x"])]);
     assert_eq!(rig.route(6_000), [("x".to_owned(), Wants::Reliable)]);
 }
 

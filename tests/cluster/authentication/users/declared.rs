@@ -107,6 +107,25 @@ fn a_file_and_its_export_lead_to_the_same_state() {
         "holds 2 messages",
     );
 
+    expect(
+        apply(
+            first,
+            "sinks: {hook: {queue_max_messages: 1, overflow: refuse}}",
+            "--merge",
+        ),
+        0,
+        "1 changed",
+    );
+    expect(
+        apply(
+            first,
+            "sinks: {hook: {overflow: drop-old}}",
+            "--merge --if-safe",
+        ),
+        1,
+        "holds 2 messages",
+    );
+
     let few = "users: {'no': {disabled: false}}\nroles: {}\nbans: []\n";
     for cost in [
         "removes 2 users",
@@ -196,4 +215,41 @@ fn a_right_that_moves_between_roles_costs_no_message() {
         }
         moving.join().expect("no change fails");
     });
+}
+
+#[test]
+fn a_filter_that_moves_between_sinks_costs_no_message() {
+    let node = &start();
+    let sinks = |first: &str, second: &str| {
+        let sink = |filter| json!({ "topics": [filter], "paused": true, "lanes": 1, "http": { "url": "http://127.0.0.1:1" } });
+        json!({ "sinks": { "a": sink(first), "b": sink(second) } }).to_string()
+    };
+    expect(apply(node, &sinks("jobs", "other"), ""), 0, "2 created");
+    let sent = std::thread::scope(|scope| {
+        let (address, moved) = (node.admin(), file(&sinks("other", "jobs")));
+        let moving = scope.spawn(move || {
+            expect(
+                crate::common::ctl(address, &["apply", &moved, "--if-safe"]),
+                0,
+                "2 changed",
+            )
+        });
+        block_on(async {
+            let (mut publisher, mut sent) = (backend(node).await, 0);
+            while !moving.is_finished() || sent < 2 {
+                publisher
+                    .publish(flotte_tests::publish("jobs").qos1(1).payload("job"))
+                    .await;
+                sent += 1;
+            }
+            sent
+        })
+    });
+    let [first, second] = ["sinks/a", "sinks/b"].map(|path| get(node, path));
+    let held = [&first, &second].map(|sink| sink["queue"]["messages"].as_u64().expect("a number"));
+    assert!(held[0] + held[1] >= sent, "{held:?} of {sent}");
+    assert_eq!(
+        [&first["topics"], &second["topics"]],
+        [&json!(["other"]), &json!(["jobs"])]
+    );
 }

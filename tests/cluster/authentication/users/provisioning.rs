@@ -135,19 +135,34 @@ fn a_client_that_is_refused_does_not_end_the_previous_secret() {
 }
 
 #[test]
-fn a_backup_holds_the_previous_secret() {
+fn a_backup_holds_the_previous_secret_and_cannot_bring_it_back() {
     let (old, new) = (start(), start());
     let device = Device::unlimited(&old);
-    assert_eq!(
-        run(
-            &old,
-            &format!("users set {} --generate --keep-previous", device.name)
-        )
-        .1,
-        Some(0)
+    let renewed = set(
+        &old,
+        "users",
+        json!({ "name": device.name, "generate_secret": true, "keep_previous": true }),
     );
-    restore(&new, &backup(&old));
-    assert_eq!(block_on(code(&new, device.login())), OK);
+    let newer = || login(&device.name, renewed["secret"].as_str().expect("a secret"));
+    let monday = backup(&old);
+    device.set_disabled(&old, true);
+    let friday = backup(&old);
+
+    restore(&new, &monday);
+    assert_eq!(
+        [device.login(), newer()].map(|packet| block_on(code(&new, packet))),
+        [OK; 2]
+    );
+    wait_for("the end of the previous secret", || {
+        get(&new, &format!("users/{}", device.name))["keeps_previous"].is_null()
+    });
+    restore(&new, &monday);
+    assert_eq!(
+        [device.login(), newer()].map(|packet| block_on(code(&new, packet))),
+        [BAD, OK]
+    );
+    restore(&new, &friday);
+    assert_eq!(block_on(code(&new, newer())), BAD);
 }
 
 #[test]

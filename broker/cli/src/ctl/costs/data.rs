@@ -14,7 +14,7 @@ use flotte_api::subscriptions::{Share, Subscription};
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics};
 use flotte_text::visible::Visible;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Costs, counted};
 use crate::ctl::PAGE;
@@ -193,43 +193,44 @@ pub fn of_removing_sink(api: &Api, name: &str) -> Costs {
     Ok(costs)
 }
 
-/// A lane that is above its new limit drops messages. `asked` is the body of the change.
+/// A lane that is above its limit drops messages, as `overflow` says. `asked` is the body of the change.
 pub fn of_changing_sink(api: &Api, asked: &Value) -> Costs {
-    let [messages_max, bytes_max] =
-        ["queue_max_messages", "queue_max_bytes"].map(|field| asked[field].as_u64());
-    let name = asked["name"]
-        .as_str()
-        .filter(|_| messages_max.or(bytes_max).is_some());
+    if !["queue_max_messages", "queue_max_bytes", "overflow"]
+        .iter()
+        .any(|field| asked.get(field).is_some())
+    {
+        return Ok(Vec::new());
+    }
     let Some(Sink {
         settings,
         queue,
         dead,
         ..
-    }) = name
-        .map(|name| named(api, "sinks", name))
-        .transpose()?
-        .flatten()
+    }) = named(api, "sinks", asked["name"].as_str().unwrap_or_default())?
     else {
         return Ok(Vec::new());
     };
-    let messages_max = messages_max.filter(|max| {
-        settings
-            .queue_max_messages
-            .is_none_or(|before| *max < before.into())
-    });
-    let bytes_max = bytes_max.filter(|max| *max < settings.queue_max_bytes);
+    let known = json!(settings);
+    let limits = |field: &str| {
+        [&known[field], asked.get(field).unwrap_or(&known[field])]
+            .map(|limit| limit.as_u64().unwrap_or(u64::MAX))
+    };
+    let has_other_policy = asked
+        .get("overflow")
+        .is_some_and(|overflow| *overflow != known["overflow"]);
+    let cuts = |field: &str, used: u64| {
+        let [before, after] = limits(field);
+        (has_other_policy || after < before) && after < used
+    };
     let mut costs = Vec::new();
-    if messages_max.is_some_and(|max| max < queue.messages)
-        || bytes_max.is_some_and(|max| max < queue.bytes)
-    {
+    if cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes) {
         costs.push(format!(
-            "the sink {} holds {} ({}): a lane that is above the new limit drops messages",
-            settings.name,
-            counted(queue.messages, "message"),
-            size(queue.bytes)
+            "the sink {} holds {} ({}): with these settings, a lane that is above its limit drops messages",
+            settings.name, counted(queue.messages, "message"), size(queue.bytes)
         ));
     }
-    if bytes_max.is_some() && dead > 0 {
+    let [before, after] = limits("queue_max_bytes");
+    if after < before && dead > 0 {
         costs.push(format!(
             "the lower limit also counts for {} of the sink {}",
             counted(dead, "dead letter"),

@@ -96,13 +96,7 @@ impl File {
             ));
         }
         let file: Self = serde_path_to_error::deserialize(content).map_err(|error| {
-            let why = plain(error.inner());
-            let hint = if why.ends_with("expected a string") {
-                ": put it in quotes"
-            } else {
-                ""
-            };
-            Visible(format!("{}: {why}{hint}", error.path())).to_string()
+            Visible(format!("{}: {}", error.path(), plain(error.inner()))).to_string()
         })?;
         file.check().map(|()| file)
     }

@@ -68,7 +68,7 @@ impl Arguments {
                 plan.changes.iter().map(ToString::to_string),
             ))?;
         }
-        steps::check_level(api, &plan)?;
+        steps::check(api, &plan)?;
         let costs = costs::of(api, &plan);
         if self.diff {
             costs?

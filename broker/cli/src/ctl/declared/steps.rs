@@ -6,6 +6,7 @@ use flotte_api::output::note;
 use flotte_api::status::Status;
 use flotte_auth::acl::unfit_name;
 use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_sinks::TOPICS_MAX;
 use flotte_cluster_users::check::{BATCH_USERS_MAX, has_connect_rule};
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use crate::ctl::objects::CHANGE_MAX;
 
 /// With the roles, a batch must fit into 2 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+const ROLES_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     let post =
@@ -48,8 +50,19 @@ pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     {
         note(format_args!("warning: {warning}"));
     }
-    plan.set(Kind::Sink)
-        .try_for_each(|sink| post("/sinks", &sink.body()))?;
+    // A filter may move between sinks. For a moment both take its messages, so that none falls between them.
+    for sink in plan.set(Kind::Sink) {
+        post("/sinks", &widened(plan, sink))?;
+    }
+    for sink in plan
+        .set(Kind::Sink)
+        .filter(|sink| widened(plan, sink) != sink.body())
+    {
+        post(
+            "/sinks",
+            &json!({ "name": sink.name, "topics": sink.field("topics")[1], "qos0": sink.field("qos0")[1] }),
+        )?;
+    }
     plan.set(Kind::Ban)
         .try_for_each(|ban| post("/bans", &new_ban(ban)))?;
     for kind in [Kind::User, Kind::Role, Kind::Sink, Kind::Ban] {
@@ -63,8 +76,50 @@ pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// Refuses a plan that would fail halfway, because the cluster is not upgraded yet.
-pub(super) fn check_level(api: &Api, plan: &Plan) -> Result<(), CtlError> {
+/// The request for a sink. If other sinks change too, it still takes all that it took before.
+fn widened(plan: &Plan, sink: &Change) -> Value {
+    let mut body = sink.body();
+    if let ([Value::Array(before), Value::Array(after)], 2..) =
+        (sink.field("topics"), plan.set(Kind::Sink).count())
+    {
+        if before.iter().any(|filter| !after.contains(filter)) {
+            body["topics"] = after
+                .iter()
+                .chain(before.iter().filter(|filter| !after.contains(filter)))
+                .cloned()
+                .collect();
+        }
+        if sink.field("qos0") == [true, false] {
+            body["qos0"] = true.into();
+        }
+    }
+    body
+}
+
+/// Refuses a plan that would fail halfway.
+pub(super) fn check(api: &Api, plan: &Plan) -> Result<(), CtlError> {
+    let refused = |why: String| Err(CtlError::Refused(format!("{why}; nothing was changed")));
+    let is_too_wide = |sink: &&Change| {
+        widened(plan, sink)["topics"]
+            .as_array()
+            .is_some_and(|filters| filters.len() > TOPICS_MAX)
+    };
+    if let Some(sink) = plan.set(Kind::Sink).find(is_too_wide) {
+        return refused(format!(
+            "the old and new filters of the sink {} are more than {TOPICS_MAX}: change it alone",
+            sink.name
+        ));
+    }
+    let bytes: usize = plan
+        .set(Kind::Role)
+        .filter(|role| role.before.is_some())
+        .map(|role| role.body().to_string().len())
+        .sum();
+    if bytes > ROLES_BYTES_MAX {
+        return refused(format!(
+            "the roles that change have more than {ROLES_BYTES_MAX} bytes: change fewer at a time"
+        ));
+    }
     let has_connect_rules = plan
         .changes
         .iter()
@@ -75,9 +130,9 @@ pub(super) fn check_level(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     if (has_connect_rules || needs_one_step(plan))
         && api.get::<Status>("/status", &[])?.feature_level < needed
     {
-        return Err(CtlError::Refused(format!(
-            "`connect` rules, and several changes of rights in one step, need feature level {needed}: upgrade all nodes; nothing was changed"
-        )));
+        return refused(format!(
+            "`connect` rules, and several changes of rights in one step, need feature level {needed}: upgrade all nodes"
+        ));
     }
     Ok(())
 }
