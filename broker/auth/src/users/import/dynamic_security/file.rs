@@ -14,8 +14,7 @@ pub(super) struct File {
     #[serde(default, rename = "defaultACLAccess")]
     pub defaults: Defaults,
     pub anonymous_group: Option<String>,
-    /// Only 2.1 writes it.
-    pub change_index: Option<u64>,
+    change_index: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -81,6 +80,19 @@ pub(super) struct Acl {
 }
 
 impl File {
+    /// The file names no version, but only 2.1 writes these keys.
+    pub(super) fn may_be_of_2_0(&self) -> bool {
+        self.change_index.is_none()
+            && self
+                .clients
+                .iter()
+                .all(|client| client.encoded_password.is_none())
+            && self
+                .roles
+                .iter()
+                .all(|role| role.allowwildcardsubs.is_none())
+    }
+
     /// The parser's own words could quote a hash.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         serde_json::from_str(text).map_err(|error| {

@@ -17,6 +17,8 @@ use crate::acl::{OwnRules, Refusal};
 use file::{Client, File, Held};
 use rules::{Lists, Rule};
 
+const SLOW_HASHES_MAX: usize = 100;
+
 /// Whether a text is meant as such a file. A user name may begin with a brace, as a GUID does.
 pub fn is_meant(text: &str) -> bool {
     let inside = text.trim_start().strip_prefix('{');
@@ -43,6 +45,10 @@ pub fn parse(text: &str) -> Result<Import, String> {
         row.check()
             .map_err(|why| format!("the client {:?}: {why}", client.username))?;
         rows.push(row);
+    }
+    if translation.slow_hashes > SLOW_HASHES_MAX {
+        let warning = "too many hashes are slow to find empty passwords: such a password logs in here, but not in Mosquitto";
+        translation.import.warnings.push(warning.into());
     }
     for (name, rules) in &translation.import.roles {
         OwnRules::parse(&json!(rules), Refusal::User)
@@ -88,10 +94,12 @@ struct Translation<'a> {
     /// The roles that the translation has added, by their rules.
     derived: BTreeMap<Vec<Rule>, String>,
     taken: BTreeSet<String>,
+    slow_hashes: usize,
 }
 
 impl<'a> Translation<'a> {
     fn add_roles(&mut self, file: &'a File) {
+        let is_of_2_0 = file.may_be_of_2_0();
         // A name that is valid here must stay with its role.
         let mut roles = Vec::from_iter(&file.roles);
         roles.sort_by_key(|role| plain(&role.rolename) != role.rolename);
@@ -99,7 +107,7 @@ impl<'a> Translation<'a> {
             if self.roles.contains_key(role.rolename.as_str()) {
                 continue;
             }
-            let (lists, problems) = Lists::of(role, file.change_index.is_none());
+            let (lists, problems) = Lists::of(role, is_of_2_0);
             let name = self.add_role(&role.rolename, lists.publish.iter().chain(&lists.subscribe));
             let renamed = (name != role.rolename).then(|| format!("it is called {name} here"));
             let warnings = renamed.into_iter().chain(problems);
@@ -180,6 +188,15 @@ impl<'a> Translation<'a> {
         self.derived.get(&rules).cloned()
     }
 
+    /// Mosquitto stores such a hash, but lets nobody in with it. Slow hashes of a whole fleet would take minutes.
+    fn is_of_empty_password(&mut self, hash: &str) -> bool {
+        let Ok(hash) = Hash::parse(hash) else {
+            return false;
+        };
+        self.slow_hashes += usize::from(!hash.is_cheap());
+        (hash.is_cheap() || self.slow_hashes <= SLOW_HASHES_MAX) && hash.verify(b"")
+    }
+
     fn row(&mut self, client: &Client, roles: Vec<String>) -> Row {
         let id = client.clientid.as_deref().filter(|id| !id.is_empty());
         if id.is_some_and(|id| id.contains(['*', '?']) || id.contains("%u")) {
@@ -193,10 +210,9 @@ impl<'a> Translation<'a> {
         };
         Row {
             name: client.username.clone(),
-            // Mosquitto stores the hash of an empty password, but lets nobody in with it.
             hash: client
                 .hash()
-                .filter(|hash| !Hash::parse(hash).is_ok_and(|hash| hash.verify(b""))),
+                .filter(|hash| !self.is_of_empty_password(hash)),
             // A second import must not enable a user who was disabled here.
             disabled: client.disabled.then_some(true),
             roles: Some(roles),

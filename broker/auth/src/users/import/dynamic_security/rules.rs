@@ -74,12 +74,18 @@ impl Lists {
                 }
             };
             match rule_of(acl, action, kind == "subscribeliteral") {
-                // There, this pattern covers the topics with `$` too.
-                Ok(rule) if is_of_2_0 && kind == "subscribepattern" && acl.topic == "#" => list
-                    .push(Rule {
+                // There, this pattern covers the topics with `$` too. The version is a guess, so it must not widen an allow.
+                Ok(rule)
+                    if is_of_2_0
+                        && kind == "subscribepattern"
+                        && acl.topic == "#"
+                        && !acl.allow =>
+                {
+                    list.push(Rule {
                         filter: None,
                         ..rule
-                    }),
+                    })
+                }
                 Ok(rule) => list.push(rule),
                 Err(why) => problems.push(left_out(acl, why)),
             }

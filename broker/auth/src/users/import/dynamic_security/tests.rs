@@ -58,6 +58,7 @@ fn a_real_file_keeps_its_passwords_and_rights_and_names_what_is_left_out() {
         ("sensor2", "sensors/sensor2/config", (false, false)),
         ("sensor2", "cmd/sensor1/stop", (false, false)),
         ("sensor2", "cmd/all", (false, true)),
+        ("bob", "$SYS/broker/uptime", (false, false)),
         ("admin", "$SYS/broker/uptime", (false, true)),
     ] {
         assert_eq!(rights(&import, user, topic), expected, "{user} {topic}");
@@ -98,6 +99,7 @@ fn a_delivery_needs_the_right_to_subscribe_and_the_right_to_receive() {
             ("b/in/ann", false),
             ("a/out", receives),
             ("b", false),
+            ("$SYS/in/ann", false),
         ] {
             assert_eq!(
                 rights(&import, "ann", topic).1,
