@@ -119,10 +119,11 @@ async function limitCosts(sink, settings) {
   /** @param {string} limit */
   const isLower = (limit) => (settings[limit] ?? Infinity) < (sink[limit] ?? Infinity);
   /** @type {(limit: string, used: number) => boolean} */
-  const cuts = (limit, used) => (isLower(limit) || settings.overflow !== sink.overflow) && (settings[limit] ?? Infinity) < used;
+  const cuts = (limit, used) => isLower(limit) && settings[limit] < used;
+  const dropsSooner = ![sink.overflow, "refuse"].includes(settings.overflow) && queue.messages > 0;
   return [
-    (cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes)) &&
-      `the sink holds ${plural(queue.messages, "message")}: with these settings, a lane that is above its limit drops messages`,
+    (dropsSooner || cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes)) &&
+      `the sink holds ${plural(queue.messages, "message")}: with these settings, a full lane drops messages`,
     dead > 0 && isLower("queue_max_bytes") && `the lower limit also counts for ${plural(dead, "dead letter")}`,
   ].filter(Boolean);
 }

@@ -15,7 +15,7 @@ pub use lane_id::{LaneId, PREFIX};
 
 pub const SINKS_MAX: usize = 64;
 const LANES_MAX: u32 = 64;
-pub const TOPICS_MAX: usize = 100;
+const TOPICS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 64;
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
 

@@ -76,6 +76,9 @@
     {{- fail "autoscaling.enabled needs an image.tag of 0.6.0 or later" }}
   {{- end }}
 {{- end }}
+{{- if and $values.declared (regexMatch `^v?0\.[1-5](\.|$)` $values.image.tag) }}
+  {{- fail "declared needs an image.tag of 0.6.0 or later" }}
+{{- end }}
 {{- range $key := keys $values.podLabels | sortAlpha }}
   {{- if hasKey (include "flotte.stableLabels" (first $) | fromYaml) $key }}
     {{- fail (printf "podLabels must not have %s: the chart sets this label" $key) }}

@@ -21,16 +21,13 @@
 node.{{ include "flotte.name" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* The files for `flotte ctl apply`, by their labels. Each sink has its own, so that a bad one does not hold up the others. */}}
+{{/* The file for `flotte ctl apply`. It is empty if nothing is declared. */}}
 {{- define "flotte.declared" -}}
-{{- $files := dict }}
-{{- range $sink, $settings := (.Values.sinks).declared }}
-{{- $_ := set $files (printf "sink-%s" $sink) (toRawJson (dict "sinks" (dict $sink $settings))) }}
+{{- $all := deepCopy (.Values.declared | default dict) }}
+{{- with (.Values.sinks).declared }}
+{{- $_ := set $all "sinks" . }}
 {{- end }}
-{{- with .Values.declared }}
-{{- $_ := set $files "declared" (toRawJson .) }}
-{{- end }}
-{{- toJson $files }}
+{{- with $all }}{{ toRawJson . }}{{ end }}
 {{- end }}
 
 {{/* Takes the content. A pod sees a changed ConfigMap late, so the hash keeps the hook from applying former settings. */}}

@@ -5,8 +5,15 @@ metadata:
 data:
   flotte.toml: |
     {{- include "flotte.config" (list . .Values.replicas) | nindent 4 }}
-  {{- range include "flotte.declared" . | fromJson }}
-  {{ include "flotte.declaredFile" . }}: {{ quote . }}
+  {{- $files := dict }}
+  {{- range append (values ((.Values.sinks).declared | default dict)) .Values.declared | compact }}
+  {{- $_ := set $files (include "flotte.declaredFile" (toRawJson .)) (toRawJson .) }}
+  {{- end }}
+  {{- with include "flotte.declared" . }}
+  {{- $_ := set $files (include "flotte.declaredFile" .) . }}
+  {{- end }}
+  {{- range $file, $content := $files }}
+  {{ $file }}: {{ quote $content }}
   {{- end }}
 {{- with .Values.auth.users }}
 ---

@@ -39,14 +39,20 @@ annotations:
 {{- $hooks = append $hooks $hook }}
 {{- end }}
 
-{{- with include "flotte.declared" . | fromJson }}
+{{- with include "flotte.declared" . }}
 {{- /* A rollout reaches this pod last. Once it has the Secret of the sinks, all pods have. */}}
 {{- $pod := printf "%s-0" $name }}
 {{- $rules := list (dict "apiGroups" (list "") "resources" (list "pods/exec") "resourceNames" (list $pod) "verbs" (list "get" "create")) }}
 {{- $seconds := ($.Values.sinks).timeoutSeconds | default 240 | int }}
 {{- $args := list $pod "--timeout" (toString $seconds) }}
-{{- range $label, $content := . }}
-{{- $args = append $args (printf "--apply=%s=/etc/flotte/config/%s" $label (include "flotte.declaredFile" $content)) }}
+{{- range $sink, $settings := ($.Values.sinks).declared }}
+{{- $args = append $args (printf "--set=%s=/etc/flotte/config/%s" $sink (include "flotte.declaredFile" (toRawJson $settings))) }}
+{{- end }}
+{{- if not (regexMatch `^v?0\.[1-5](\.|$)` $.Values.image.tag) }}
+{{- $args = append $args (printf "--apply=/etc/flotte/config/%s" (include "flotte.declaredFile" .)) }}
+{{- end }}
+{{- if and $.Values.declared ($.Values.sinks).declared }}
+{{- $args = append $args (printf "--apply=/etc/flotte/config/%s" (include "flotte.declaredFile" (toRawJson $.Values.declared))) }}
 {{- end }}
 {{- $hook := dict "name" "sinks" "events" "post-install,post-upgrade,post-rollback" "retries" 0 "seconds" (add $seconds 120) "args" $args "rules" $rules }}
 {{- $hooks = append $hooks $hook }}

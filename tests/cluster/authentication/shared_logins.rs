@@ -101,11 +101,28 @@ fn fail_over(count: usize, down_after: Duration) -> (Cluster, Duration) {
     (cluster, took)
 }
 
+/// The verdicts of the doctor's check `logins`.
+fn advice(node: &Broker) -> Vec<String> {
+    let found = admin::json(node.admin(), "/api/v1/doctor").expect("an answer");
+    let all = found["items"].as_array().expect("a list").iter();
+    all.filter(|one| one["check"] == "logins")
+        .map(|one| one["verdict"].to_string())
+        .collect()
+}
+
+#[test]
+fn the_doctor_says_that_many_passwords_are_shared_only_with_tls() {
+    let users = users(1_000, PASSWORD);
+    let cluster = Cluster::start_with(|launch| with_users(steady(launch), &users));
+    assert_eq!(advice(&cluster.nodes[0]), ["\"warn\""; 3]);
+}
+
 #[test]
 fn the_clients_of_a_dead_node_need_no_slow_hash_at_the_others() {
     let (cluster, _) = fail_over(10, NODE_DOWN_AFTER);
     assert_eq!(block_on(log_in(cluster.mqtt(1), 0, "wrong")).1, 0x86);
     assert_eq!(slow_hashes(&cluster.nodes[1]), 1);
+    assert_eq!(advice(&cluster.nodes[1]), [""; 0]);
 }
 
 #[test]

@@ -245,7 +245,7 @@ class Chart(unittest.TestCase):
     def test_the_hook_for_sinks_cannot_read_former_settings_and_a_change_restarts_no_pod(self) -> None:
         def file_name(objects: dict) -> str:
             (container,) = objects["Job", "flotte-sinks"]["spec"]["template"]["spec"]["containers"]
-            return container["args"][-1].removeprefix("--apply=sink-hook=/etc/flotte/config/")
+            return container["args"][-1].removeprefix("--apply=/etc/flotte/config/")
 
         before, sinks = RENDERED["everything"], EVERYTHING["sinks"]
         files, settings = before["ConfigMap", "flotte-config"]["data"], sinks["declared"]["hook"]
@@ -254,6 +254,7 @@ class Chart(unittest.TestCase):
         self.assertNotIn(file_name(after), files)
         self.assertEqual(workload(after), workload(before))
         self.assertIn(("NetworkPolicy", "flotte-sinks"), before)
+        self.assertNotIn("--apply", template({"sinks": sinks, "image": {"tag": "0.5.0"}}))
         self.assertIn("no sink reach", notes({"sinks": sinks, "networkPolicy": {"egress": {"enabled": True}}}))
 
     def test_a_release_without_sinks_has_nothing_of_them(self) -> None:

@@ -163,7 +163,8 @@ class Short(Case):
         declared = {name: plain | {"http": plain["http"] | {"headers_file": file}} for name, file in files.items()}
         sinks = {"existingSecret": "sinks", "declared": declared, "timeoutSeconds": 10}
         with self.assertRaisesRegex(Failed, "broken: .*headers_file"):
-            release.upgrade({"replicas": 1, "admin": admin, "sinks": sinks})
+            release.upgrade({"replicas": 1, "admin": admin, "sinks": sinks, "declared": {"bans": [{"kind": "user", "value": "gone"}]}})
+        self.assertEqual([ban["value"] for ban in release.ctl("bans")["items"]], ["gone"])
         found = {one["name"]: (one["paused"], one["http"].get("headers_file")) for one in release.ctl("sinks")["items"]}
         self.assertEqual(found, {"changed": (True, "login"), "kept": (False, None)})
 

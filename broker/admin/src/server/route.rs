@@ -1,19 +1,23 @@
 //! What a route declares. No field has a default, so whoever adds a route decides each of them.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use axum::body::HttpBody as _;
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use flotte_auth::admin::tokens::Role;
 use futures::future::BoxFuture;
 
-use super::openapi::Operation;
+use super::openapi::{self, Operation};
 use crate::context::Context;
+use crate::problem::{ErrorKind, problem};
 
 /// The paths of the API begin with this.
 pub(crate) const BASE: &str = "/api/v1";
+/// Some clients send `{}` or `null` for no body.
+const EMPTY_BODY_BYTES_MAX: u64 = 5;
 
 /// Routes that belong together. The OpenAPI document calls this a tag.
 pub(crate) struct Subject {
@@ -89,6 +93,36 @@ impl Route {
     pub(crate) fn method_and_path(&self) -> (Method, String) {
         let (method, path) = self.request.split_once(' ').expect("a method and a path");
         (method.parse().expect("a method"), format!("{BASE}{path}"))
+    }
+
+    /// A request with a cost is refused if it has input that its route does not declare. That may be meant to narrow it.
+    pub(crate) fn into_endpoint(self) -> Endpoint {
+        let (
+            Route {
+                handler, schema, ..
+            },
+            Access::Operator(_, Cost::Has { .. }),
+        ) = (&self, self.access)
+        else {
+            return self.handler;
+        };
+        let (call, schema, declared) = (Arc::clone(&handler.call), *schema, OnceLock::new());
+        let call = move |request: Request, context: Context| -> BoxFuture<'static, Response> {
+            let (takes_query, takes_body) = *declared.get_or_init(|| openapi::inputs(schema));
+            let detail =
+                if !takes_query && request.uri().query().is_some_and(|query| !query.is_empty()) {
+                    "this request takes no parameters, so nothing was changed"
+                } else if !takes_body && request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX {
+                    "this request takes no body, so nothing was changed"
+                } else {
+                    return call(request, context);
+                };
+            Box::pin(async { problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail) })
+        };
+        Endpoint {
+            call: Arc::new(call),
+            ..self.handler
+        }
     }
 }
 

@@ -52,8 +52,10 @@ impl Table {
             let mut rule = Rule::new(route.method_and_path(), &route.handler, route.access);
             rule.is_closed = is_closed;
             match rule.transfer {
-                Transfer::Buffered | Transfer::Uploaded => whole = rule.add(whole, route.handler),
-                Transfer::Streamed => streams = rule.add(streams, route.handler),
+                Transfer::Buffered | Transfer::Uploaded => {
+                    whole = rule.add(whole, route.into_endpoint())
+                }
+                Transfer::Streamed => streams = rule.add(streams, route.into_endpoint()),
             }
             rules.push(rule);
         }

@@ -103,15 +103,21 @@ impl Authenticator {
         self.chain.iter().copied().filter(may_accept).collect()
     }
 
-    /// Hashes a new password, in turn with the logins. `None` if too many of them wait.
-    pub async fn hash_password(&self, password: String) -> Option<String> {
+    /// Hashes a new password, in turn with the logins. `None` if too many of them wait. If it fits `known`, that hash is the result.
+    pub async fn hash_password(&self, password: String, known: Option<String>) -> Option<String> {
         let permit = self
             .permit("", Ipv4Addr::UNSPECIFIED.into(), || None)
             .await
             .ok()?;
         let hashed = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            hash_new(password.as_bytes()).ok()
+            let fits = |text: &String| {
+                secret::verify(text, password.as_bytes())
+                    || Hash::parse(text).is_ok_and(|hash| hash.verify(password.as_bytes()))
+            };
+            known
+                .filter(fits)
+                .or_else(|| hash_new(password.as_bytes()).ok())
         });
         hashed.await.ok()?
     }

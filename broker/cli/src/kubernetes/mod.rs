@@ -61,9 +61,9 @@ pub enum Command {
         /// A sink, and the file with its settings in that pod. Can be repeated.
         #[arg(long, value_name = "NAME=FILE", value_parser = sinks::name_and_file)]
         set: Vec<(String, String)>,
-        /// A name for the log, and a file for `ctl apply --merge` in that pod. Can be repeated.
-        #[arg(long, value_name = "NAME=FILE", value_parser = sinks::name_and_file)]
-        apply: Vec<(String, String)>,
+        /// A file for `ctl apply --merge` in that pod. Further files and --set are used only if the first fails.
+        #[arg(long, value_name = "FILE")]
+        apply: Vec<String>,
         /// How long to try.
         #[arg(long, value_name = "SECONDS")]
         timeout: u32,
@@ -118,8 +118,8 @@ impl Command {
                 sinks::set(
                     &api()?,
                     &pod,
-                    &set,
                     &apply,
+                    &set,
                     Duration::from_secs(timeout.into()),
                 )?;
             }

@@ -13,22 +13,43 @@ pub(super) fn name_and_file(text: &str) -> Result<(String, String), &'static str
     Ok((name.into(), file.into()))
 }
 
-/// Tries again after every error: the pod, its files and the feature level may all come later.
+/// Applies the first of the `files`, which has everything, so that a filter can move between sinks without a gap. If that fails
+/// until the `limit`, it tries the other files and each of the `sinks` alone: a bad part must not hold up the others.
 pub(super) fn set(
     api: &ApiServer,
     pod: &str,
+    files: &[String],
     sinks: &[(String, String)],
-    files: &[(String, String)],
+    limit: Duration,
+) -> Result<(), HookError> {
+    let mut applied = files
+        .iter()
+        .map(|file| (file.clone(), vec!["apply", "--merge", "--", file]));
+    let whole = applied.next();
+    let sinks = sinks.iter().map(|(name, file)| {
+        (
+            format!("sink {name}"),
+            vec!["sinks", "set", "--file", file, "--", name],
+        )
+    });
+    let parts = applied.chain(sinks).collect();
+    let Some(whole) = whole else {
+        return run(api, pod, parts, limit);
+    };
+    run(api, pod, vec![whole], limit).or_else(|error| {
+        note(&error);
+        run(api, pod, parts, Duration::ZERO).and(Err(error))
+    })
+}
+
+/// Runs named commands. Tries again after every error: the pod, its files and the feature level may all come later.
+fn run(
+    api: &ApiServer,
+    pod: &str,
+    mut commands: Vec<(String, Vec<&str>)>,
     limit: Duration,
 ) -> Result<(), HookError> {
     let deadline = Instant::now() + limit;
-    let set = sinks
-        .iter()
-        .map(|(name, file)| (name, vec!["sinks", "set", "--file", file, "--", name]));
-    let applied = files
-        .iter()
-        .map(|(name, file)| (name, vec!["apply", "--merge", "--", file]));
-    let mut commands = Vec::from_iter(set.chain(applied));
     loop {
         let mut errors = Vec::new();
         commands.retain(|(name, words)| {

@@ -172,11 +172,17 @@ fn change_of(
         .as_ref()
         .is_some_and(|known| !known.previous_hashes.is_empty());
     if let Some(known) = known {
-        // No backup brings back what a login with the same hash has ended.
-        if known.hash == user.hash {
-            user.previous_hashes
-                .retain(|hash| known.previous_hashes.contains(hash));
-        }
+        // No backup brings back what the cluster has ended behind its present hash.
+        let older = user
+            .previous_hashes
+            .iter()
+            .chain([&user.hash])
+            .position(|hash| *hash == known.hash)
+            .unwrap_or(0);
+        let newer = user.previous_hashes.split_off(older);
+        user.previous_hashes
+            .retain(|hash| known.previous_hashes.contains(hash));
+        user.previous_hashes.extend(newer);
         let is_equal = (&known.hash, &known.roles, &known.rules)
             == (&user.hash, &user.roles, &user.rules)
             && known.previous_hashes == user.previous_hashes;

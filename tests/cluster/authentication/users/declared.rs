@@ -1,6 +1,7 @@
 //! `flotte ctl apply` and `export`.
 
 use flotte_tests::block_on;
+use flotte_tests::service::{Reply, Service};
 
 use super::costs::{run, start};
 use super::*;
@@ -110,7 +111,7 @@ fn a_file_and_its_export_lead_to_the_same_state() {
     expect(
         apply(
             first,
-            "sinks: {hook: {queue_max_messages: 1, overflow: refuse}}",
+            "sinks: {hook: {queue_max_messages: 2, overflow: refuse}}",
             "--merge",
         ),
         0,
@@ -163,6 +164,15 @@ fn a_bad_file_changes_nothing() {
     let many = String::from_iter((0..65).map(|number| format!("\n  s{number}: {{}}")));
     expect(apply(node, &format!("sinks:{many}"), ""), 2, "at most 64");
     expect(apply(node, "sinks:\n", "--prune"), 2, "is empty");
+    expect(
+        apply(
+            node,
+            "{\"bans\": [{\"kind\": \"user\", \"value\": \"\u{9f}\"}]}",
+            "--diff",
+        ),
+        1,
+        "1 to create",
+    );
     expect(apply(node, "# nothing\n", "--prune"), 2, "sections");
     assert_eq!(get(node, "roles")["items"], json!([]));
 }
@@ -245,6 +255,15 @@ fn a_filter_that_moves_between_sinks_costs_no_message() {
             sent
         })
     });
+    let (top, _) = run(node, "top --sort backlog");
+    let rows = Vec::from_iter(top.lines().filter(|line| line.starts_with("$sink/")));
+    assert!(
+        !rows.is_empty()
+            && rows
+                .iter()
+                .all(|row| row.split_whitespace().nth(1) == Some("sink")),
+        "{top}"
+    );
     let [first, second] = ["sinks/a", "sinks/b"].map(|path| get(node, path));
     let held = [&first, &second].map(|sink| sink["queue"]["messages"].as_u64().expect("a number"));
     assert!(held[0] + held[1] >= sent, "{held:?} of {sent}");
@@ -252,4 +271,24 @@ fn a_filter_that_moves_between_sinks_costs_no_message() {
         [&first["topics"], &second["topics"]],
         [&json!(["other"]), &json!(["jobs"])]
     );
+}
+
+#[test]
+fn a_pruned_sink_delivers_its_queue_first() {
+    let (node, service) = (&start(), Service::start(None));
+    service.always(Reply::With(200, String::new()));
+    let sink =
+        json!({ "topics": ["jobs"], "batch_wait_ms": 60_000, "http": { "url": service.url("/") } });
+    expect(
+        apply(node, &json!({ "sinks": { "slow": sink } }).to_string(), ""),
+        0,
+        "1 created",
+    );
+    set(
+        node,
+        "publish",
+        json!({ "topic": "jobs", "payload": "job", "qos": 1 }),
+    );
+    expect(apply(node, "sinks: {}", "--prune"), 0, "1 removed");
+    assert_eq!(service.requests()[0].json[0]["payload"], "job");
 }

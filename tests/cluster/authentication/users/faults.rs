@@ -150,3 +150,48 @@ fn users_wait_for_the_last_node_of_an_upgrade() {
         post(&cluster.nodes[0], "users", json!({ "name": "ann" })).0 == 201
     });
 }
+
+#[test]
+#[ignore = "builds 0.5.0: tests/run --long runs it"]
+fn preconditions_and_previous_secrets_wait_for_the_last_node_of_an_upgrade() {
+    let Some(old) = Release::V0_5_0.binary_or_skip() else {
+        return;
+    };
+    let mut launches = launches(3);
+    let last = launches.remove(2).program(&old);
+    let nodes = launches.into_iter().chain([last]).map(with_users);
+    let mut cluster = Cluster {
+        nodes: nodes.map(|launch| steady(launch).spawn()).collect(),
+    };
+    cluster.wait_ready();
+    let device = Device::unlimited(&cluster.nodes[0]);
+    let renewal = json!({ "name": device.name, "generate_secret": true, "keep_previous": true });
+    let renew = |node: &Broker, header: &str| {
+        admin::exchange(node.admin(), "POST", "/api/v1/users", header, &renewal).0
+    };
+    let tag = |node: &Broker| {
+        admin::exchange(
+            node.admin(),
+            "GET",
+            &format!("/api/v1/users/{}", device.name),
+            "Accept: */*",
+            &Value::Null,
+        )
+        .1
+    };
+    assert_eq!(tag(&cluster.nodes[0]), "");
+    assert_eq!(
+        ["Accept: */*", "If-Match: *"].map(|header| renew(&cluster.nodes[0], header)),
+        [409; 2]
+    );
+
+    let cluster = block_on(restart_one(cluster, 2, Broker::take_binary_under_test));
+    wait_for("a tag", || !tag(&cluster.nodes[2]).is_empty());
+    let header = format!("If-Match: {}", tag(&cluster.nodes[2]));
+    assert_eq!(
+        [0; 2].map(|_| renew(&cluster.nodes[2], &header)),
+        [200, 412]
+    );
+    assert_eq!(block_on(code(&cluster.nodes[1], device.login())), OK);
+    crate::common::wait_replicas_agree(&cluster);
+}

@@ -73,6 +73,16 @@ fn the_previous_password_works_at_all_nodes_until_the_new_one_is_used_or_it_is_e
             get(first, &format!("users/{other}"))["keeps_previous"].is_null()
         });
 
+        // A program that sets the same password again changes nothing.
+        for keeps in [json!(true), Value::Null] {
+            set(
+                first,
+                "users",
+                json!({ "name": other, "password": "second", "keep_previous": keeps }),
+            );
+        }
+        assert_eq!(code(second, login(&other, "first")).await, OK);
+
         let newest = renew();
         assert_eq!(
             run(second, &format!("users set {name} --end-previous")).1,
@@ -145,6 +155,12 @@ fn a_backup_holds_the_previous_secret_and_cannot_bring_it_back() {
     );
     let newer = || login(&device.name, renewed["secret"].as_str().expect("a secret"));
     let monday = backup(&old);
+    set(
+        &old,
+        "users",
+        json!({ "name": device.name, "generate_secret": true, "keep_previous": true }),
+    );
+    let tuesday = backup(&old);
     device.set_disabled(&old, true);
     let friday = backup(&old);
 
@@ -156,11 +172,11 @@ fn a_backup_holds_the_previous_secret_and_cannot_bring_it_back() {
     wait_for("the end of the previous secret", || {
         get(&new, &format!("users/{}", device.name))["keeps_previous"].is_null()
     });
-    restore(&new, &monday);
-    assert_eq!(
-        [device.login(), newer()].map(|packet| block_on(code(&new, packet))),
-        [BAD, OK]
-    );
+    for later in [&monday, &tuesday] {
+        restore(&new, later);
+        assert_eq!(block_on(code(&new, device.login())), BAD);
+    }
+    assert_eq!(block_on(code(&new, newer())), OK);
     restore(&new, &friday);
     assert_eq!(block_on(code(&new, newer())), BAD);
 }

@@ -81,9 +81,15 @@ pub(crate) fn recent(context: &Context, status: &Status) -> Vec<ProblemDetail> {
     let reasons =
         BTreeSet::from_iter(reasons.filter(|reason| *reason != DropReason::SessionEnd.label()));
     if !reasons.is_empty() && present_drops(context).is_empty() {
+        let has_letters = reasons.contains(DropReason::Undeliverable.label());
+        let hint = if has_letters {
+            "; dead letters that you have deleted count as undeliverable"
+        } else {
+            ""
+        };
         let reasons = Vec::from_iter(reasons).join(", ");
         problems.push(Kind::MessagesDropped.says(format!(
-            "this node has dropped messages in the last five minutes ({reasons}): find their clients with `flotte ctl top --sort drops`"
+            "this node has dropped messages in the last five minutes ({reasons}): find their clients with `flotte ctl top --sort drops`{hint}"
         )));
     }
     problems.extend(incidents::restarts(&status.starts_ms, wall_ms()));

@@ -224,7 +224,12 @@ async fn set_all(
     for (at, password) in passwords {
         let detail =
             "too many logins wait for a password check, so nothing was changed: repeat the request";
-        let hash = shared.auth.hash_password(password).await;
+        // With a new salt, the same password would count as a change, and end the previous ones.
+        let known = shared.cluster().read_users(|all| all.user(&users[at].name));
+        let known = known
+            .filter(|user| !user.previous_hashes.is_empty())
+            .map(|user| user.hash);
+        let hash = shared.auth.hash_password(password, known).await;
         users[at].hash =
             Some(hash.ok_or_else(|| {
                 problem(StatusCode::SERVICE_UNAVAILABLE, ErrorKind::Busy, detail)

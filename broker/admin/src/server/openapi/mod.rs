@@ -54,6 +54,20 @@ pub(crate) fn document(subjects: &[Subject]) -> Value {
     })
 }
 
+/// Whether an operation declares parameters in the query, and whether it declares a body.
+pub(crate) fn inputs(schema: fn(Operation<'_>) -> Operation<'_>) -> (bool, bool) {
+    let mut json = json!({ "parameters": [] });
+    schema(Operation {
+        schemas: &mut Schemas::new(),
+        json: &mut json,
+    });
+    let mut parameters = json["parameters"].as_array().into_iter().flatten();
+    (
+        parameters.any(|one| one["in"] == "query"),
+        !json["requestBody"].is_null(),
+    )
+}
+
 /// The document under construction.
 struct Document {
     schemas: Schemas,

@@ -215,18 +215,23 @@ pub fn of_changing_sink(api: &Api, asked: &Value) -> Costs {
         [&known[field], asked.get(field).unwrap_or(&known[field])]
             .map(|limit| limit.as_u64().unwrap_or(u64::MAX))
     };
-    let has_other_policy = asked
+    let drops_sooner = asked
         .get("overflow")
-        .is_some_and(|overflow| *overflow != known["overflow"]);
+        .is_some_and(|overflow| *overflow != known["overflow"] && overflow != "refuse");
     let cuts = |field: &str, used: u64| {
         let [before, after] = limits(field);
-        (has_other_policy || after < before) && after < used
+        after < before.min(used)
     };
     let mut costs = Vec::new();
-    if cuts("queue_max_messages", queue.messages) || cuts("queue_max_bytes", queue.bytes) {
+    if drops_sooner && queue.messages > 0
+        || cuts("queue_max_messages", queue.messages)
+        || cuts("queue_max_bytes", queue.bytes)
+    {
         costs.push(format!(
-            "the sink {} holds {} ({}): with these settings, a lane that is above its limit drops messages",
-            settings.name, counted(queue.messages, "message"), size(queue.bytes)
+            "the sink {} holds {} ({}): with these settings, a full lane drops messages",
+            settings.name,
+            counted(queue.messages, "message"),
+            size(queue.bytes)
         ));
     }
     let [before, after] = limits("queue_max_bytes");

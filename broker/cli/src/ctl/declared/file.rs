@@ -64,6 +64,7 @@ impl File {
             path
         };
         let text = text_file::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
+        let text = escaped_for_yaml(text);
         let options = serde_saphyr::options! {
                     strict_booleans: true,
         reject_unsupported_tags: true,
@@ -126,6 +127,26 @@ impl File {
             .zip(self.bans.iter().flatten())
             .try_for_each(|(at, ban)| ban.check().map_err(|why| format!("bans[{at}]: {why}")))
     }
+}
+
+/// JSON is read as YAML, which finds repeated keys. But YAML allows some characters only as escapes.
+fn escaped_for_yaml(text: String) -> String {
+    let is_special = |sign: char| {
+        matches!(
+            sign,
+            '\u{7f}'..='\u{9f}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}'
+        )
+    };
+    if !text.contains(is_special) || serde_json::from_str::<serde::de::IgnoredAny>(&text).is_err() {
+        return text;
+    }
+    text.chars().fold(String::new(), |mut escaped, sign| {
+        match is_special(sign) {
+            true => escaped += &format!("\\u{:04x}", u32::from(sign)),
+            false => escaped.push(sign),
+        }
+        escaped
+    })
 }
 
 fn check_rules(rules: Option<&Vec<Value>>) -> Result<(), String> {

@@ -76,7 +76,7 @@ impl Arguments {
                 .for_each(|cost| note(format_args!("warning: {cost}")));
         } else {
             self.consent.check(costs)?;
-            steps::take(api, &plan)
+            steps::take(api, &plan, self.consent)
                 .inspect_err(|_| note("some changes may be stored: run the command again"))?;
         }
         if json {

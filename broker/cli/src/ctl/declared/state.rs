@@ -75,6 +75,12 @@ impl State {
     pub(super) fn into_file(self) -> Value {
         let short = |mut fields: Fields| {
             fields.retain(|_, value| !value.is_null() && *value != json!([]));
+            // The fraction of a second differs from cluster to cluster.
+            if let Some(Value::String(until)) = fields.get_mut("until")
+                && let Some((whole, _)) = until.split_once('.')
+            {
+                *until = format!("{whole}Z");
+            }
             Value::Object(fields)
         };
         let section = |objects: Objects| {

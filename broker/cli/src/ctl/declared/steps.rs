@@ -1,25 +1,30 @@
 //! Sends the changes of a plan. All that is set comes before anything is removed.
 
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use flotte_api::output::note;
+use flotte_api::sinks::{Sink, SinkState};
 use flotte_api::status::Status;
 use flotte_auth::acl::unfit_name;
 use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::TOPICS_MAX;
 use flotte_cluster_users::check::{BATCH_USERS_MAX, has_connect_rule};
 use serde_json::{Value, json};
 
 use super::file::time_of;
 use super::plan::{Change, Kind, Plan};
+use crate::ctl::costs::{Consent, data};
 use crate::ctl::http::{Api, CtlError, path_segment};
 use crate::ctl::objects::CHANGE_MAX;
 
 /// With the roles, a batch must fit into 2 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const ROLES_BYTES_MAX: usize = 1 << 20;
+/// A sink needs a filter. Nobody publishes to this one.
+const NO_TOPIC: &str = "$sink/removed";
+const DRAIN_MAX: Duration = Duration::from_secs(30);
+const DRAIN_POLL: Duration = Duration::from_millis(100);
 
-pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
+pub(super) fn take(api: &Api, plan: &Plan, consent: Consent) -> Result<(), CtlError> {
     let post =
         |path: &str, body: &Value| api.post_within::<Value>(path, body, CHANGE_MAX).map(drop);
     let is_joint = needs_one_step(plan);
@@ -67,6 +72,10 @@ pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
         .try_for_each(|ban| post("/bans", &new_ban(ban)))?;
     for kind in [Kind::User, Kind::Role, Kind::Sink, Kind::Ban] {
         for change in plan.removed(kind) {
+            // Messages may have arrived since the costs were named.
+            if kind == Kind::Sink && !drain(api, change)? {
+                consent.check(data::of_removing_sink(api, &change.name))?;
+            }
             match api.delete_within(&path_of(change), CHANGE_MAX) {
                 Err(CtlError::Unknown(_)) => {}
                 result => result?,
@@ -76,12 +85,25 @@ pub(super) fn take(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     Ok(())
 }
 
-/// The request for a sink. If other sinks change too, it still takes all that it took before.
+/// Lets a sink take nothing more, and deliver what it holds. Returns whether it is empty.
+fn drain(api: &Api, removed: &Change) -> Result<bool, CtlError> {
+    let body = json!({ "name": removed.name, "topics": [NO_TOPIC], "batch_wait_ms": 0 });
+    let mut sink: Sink = api.post_within("/sinks", &body, CHANGE_MAX)?;
+    let began = Instant::now();
+    while sink.queue.messages > 0 && sink.state == SinkState::Up && began.elapsed() < DRAIN_MAX {
+        std::thread::sleep(DRAIN_POLL);
+        sink = api.get(&path_of(removed), &[])?;
+    }
+    Ok(sink.queue.messages == 0)
+}
+
+/// The request for a sink. If another sink is to take more, it still takes all that it took before.
 fn widened(plan: &Plan, sink: &Change) -> Value {
     let mut body = sink.body();
-    if let ([Value::Array(before), Value::Array(after)], 2..) =
-        (sink.field("topics"), plan.set(Kind::Sink).count())
-    {
+    let may_move = plan
+        .set(Kind::Sink)
+        .any(|other| other.name != sink.name && takes_more(other));
+    if let ([Value::Array(before), Value::Array(after)], true) = (sink.field("topics"), may_move) {
         if before.iter().any(|filter| !after.contains(filter)) {
             body["topics"] = after
                 .iter()
@@ -96,19 +118,30 @@ fn widened(plan: &Plan, sink: &Change) -> Value {
     body
 }
 
+fn takes_more(sink: &Change) -> bool {
+    let [Value::Array(before), Value::Array(after)] = sink.field("topics") else {
+        return true;
+    };
+    after.iter().any(|filter| !before.contains(filter)) || sink.field("qos0") == [false, true]
+}
+
 /// Refuses a plan that would fail halfway.
 pub(super) fn check(api: &Api, plan: &Plan) -> Result<(), CtlError> {
     let refused = |why: String| Err(CtlError::Refused(format!("{why}; nothing was changed")));
-    let is_too_wide = |sink: &&Change| {
-        widened(plan, sink)["topics"]
-            .as_array()
-            .is_some_and(|filters| filters.len() > TOPICS_MAX)
-    };
-    if let Some(sink) = plan.set(Kind::Sink).find(is_too_wide) {
-        return refused(format!(
-            "the old and new filters of the sink {} are more than {TOPICS_MAX}: change it alone",
-            sink.name
-        ));
+    for (sink, body) in plan
+        .set(Kind::Sink)
+        .map(|sink| (sink, widened(plan, sink)))
+        .filter(|(sink, body)| *body != sink.body())
+    {
+        match api.post::<Value>("/sink-checks", &body) {
+            Err(CtlError::Rejected(why)) if !why.is_of_login() => {
+                return refused(format!(
+                    "the sink {} cannot hold its old and new filters at once ({why}): move fewer at a time",
+                    sink.name
+                ));
+            }
+            _ => {}
+        }
     }
     let bytes: usize = plan
         .set(Kind::Role)

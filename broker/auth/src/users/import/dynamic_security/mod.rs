@@ -17,7 +17,10 @@ use crate::acl::{OwnRules, Refusal};
 use file::{Client, File, Held};
 use rules::{Lists, Rule};
 
-const SLOW_HASHES_MAX: usize = 100;
+/// The rounds of PBKDF2 that the search for empty passwords may take: a few seconds.
+const ROUNDS_MAX: u64 = 5_000_000;
+/// Any other hash counts as this many.
+const OTHER_ROUNDS: u64 = 50_000;
 
 /// Whether a text is meant as such a file. A user name may begin with a brace, as a GUID does.
 pub fn is_meant(text: &str) -> bool {
@@ -46,7 +49,7 @@ pub fn parse(text: &str) -> Result<Import, String> {
             .map_err(|why| format!("the client {:?}: {why}", client.username))?;
         rows.push(row);
     }
-    if translation.slow_hashes > SLOW_HASHES_MAX {
+    if translation.rounds > ROUNDS_MAX {
         let warning = "too many hashes are slow to find empty passwords: such a password logs in here, but not in Mosquitto";
         translation.import.warnings.push(warning.into());
     }
@@ -94,7 +97,7 @@ struct Translation<'a> {
     /// The roles that the translation has added, by their rules.
     derived: BTreeMap<Vec<Rule>, String>,
     taken: BTreeSet<String>,
-    slow_hashes: usize,
+    rounds: u64,
 }
 
 impl<'a> Translation<'a> {
@@ -190,11 +193,11 @@ impl<'a> Translation<'a> {
 
     /// Mosquitto stores such a hash, but lets nobody in with it. Slow hashes of a whole fleet would take minutes.
     fn is_of_empty_password(&mut self, hash: &str) -> bool {
-        let Ok(hash) = Hash::parse(hash) else {
-            return false;
-        };
-        self.slow_hashes += usize::from(!hash.is_cheap());
-        (hash.is_cheap() || self.slow_hashes <= SLOW_HASHES_MAX) && hash.verify(b"")
+        let rounds = hash
+            .strip_prefix("$7$")
+            .and_then(|rest| rest.split('$').next()?.parse::<u32>().ok());
+        self.rounds += rounds.map_or(OTHER_ROUNDS, u64::from);
+        self.rounds <= ROUNDS_MAX && Hash::parse(hash).is_ok_and(|hash| hash.verify(b""))
     }
 
     fn row(&mut self, client: &Client, roles: Vec<String>) -> Row {

@@ -93,12 +93,12 @@ impl Lists {
         let topics = || role.acls.iter().map(|acl| acl.topic.as_str());
         let changes = [
             (
-                is_of_2_0
-                    && role
-                        .acls
-                        .iter()
-                        .any(|acl| !acl.allow && acl.topic.starts_with('+')),
-                "a deny that begins with `+` covers no topic that begins with `$` here",
+                lists
+                    .subscribe
+                    .iter()
+                    .flat_map(|rule| &rule.filter)
+                    .any(|filter| filter.starts_with(['+', '#'])),
+                "a subscribe pattern that begins with a wildcard covers no topic with `$` here, but does in Mosquitto 2.0",
             ),
             (
                 role.allowwildcardsubs == Some(false),
