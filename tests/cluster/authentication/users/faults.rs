@@ -161,7 +161,9 @@ fn preconditions_and_previous_secrets_wait_for_the_last_node_of_an_upgrade() {
     let last = launches.remove(2).program(&old);
     let nodes = launches.into_iter().chain([last]).map(with_users);
     let mut cluster = Cluster {
-        nodes: nodes.map(|launch| steady(launch).spawn()).collect(),
+        nodes: nodes
+            .map(|launch| steady(launch).comparing().spawn())
+            .collect(),
     };
     cluster.wait_ready();
     let device = Device::unlimited(&cluster.nodes[0]);
