@@ -69,7 +69,7 @@ export function loaded(source, describe) {
   const isExplained = error?.status === 0 && connection.isLost && hasData;
   return [
     error && !isExplained && note("bad", sentence(`${error.message}.`), hasData && " What you see here is old."),
-    data?.missing?.length > 0 && note("warn", "This is incomplete: ", sentence([...new Set(data.missing)].join("; ")), "."),
+    data?.missing?.length > 0 && note("warn", sentence(`This is incomplete: ${[...new Set(data.missing)].join("; ")}.`)),
     hasData ? describe(data) : !error && h("div.empty", "Loading…"),
   ];
 }
