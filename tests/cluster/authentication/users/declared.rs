@@ -292,3 +292,29 @@ fn a_pruned_sink_delivers_its_queue_first() {
     expect(apply(node, "sinks: {}", "--prune"), 0, "1 removed");
     assert_eq!(service.requests()[0].json[0]["payload"], "job");
 }
+
+#[test]
+fn too_many_users_for_one_step_with_their_role_are_refused() {
+    let node = &start();
+    let all = |role: &str, shared: &str, own: &str| {
+        let user = |number: u32| {
+            (
+                format!("u{number}"),
+                json!({ "roles": [role], "rules": allow(own) }),
+            )
+        };
+        json!({ "roles": { role: { "rules": allow(shared) } }, "users": Value::from_iter((0..1_001).map(user)) }).to_string()
+    };
+    expect(
+        apply(node, &all("a", "jobs", "other"), ""),
+        0,
+        "1002 created",
+    );
+    expect(apply(node, &all("a", "other", "jobs"), ""), 1, "new names");
+    assert_eq!(get(node, "roles/a")["rules"], allow("jobs"));
+    expect(
+        apply(node, &all("b", "other", "jobs"), "--prune --if-safe"),
+        0,
+        "1001 changed, 1 removed",
+    );
+}

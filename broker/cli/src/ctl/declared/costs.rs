@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::file::time_of;
 use super::plan::{Change, Kind, Plan};
-use super::steps::{batches, has_other_rights};
+use super::steps::batches;
 use crate::ctl::costs::{Costs, counted, data, of_access};
 use crate::ctl::http::Api;
 
@@ -67,15 +67,6 @@ fn of_rights(api: &Api, plan: &Plan) -> Costs {
     let roles = Vec::from_iter(plan.set(Kind::Role).map(Change::body));
     if plan.set(Kind::Role).any(|role| role.before.is_some()) {
         batches.resize(batches.len().max(1), Vec::new());
-        let moved = plan
-            .set(Kind::User)
-            .filter(|user| user.before.is_some() && has_other_rights(user));
-        if let late @ 1.. = moved.count().saturating_sub(batches[0].len()) {
-            costs.push(format!(
-                "{} get their rights a moment after the roles have changed, and lose the queued messages that these deny: apply the users first",
-                counted(late as u64, "user")
-            ));
-        }
     }
     for mut items in batches {
         for item in items.iter_mut().filter_map(Value::as_object_mut) {

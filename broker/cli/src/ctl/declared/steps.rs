@@ -1,5 +1,6 @@
 //! Sends the changes of a plan. All that is set comes before anything is removed.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use flotte_api::output::note;
@@ -153,6 +154,15 @@ pub(super) fn check(api: &Api, plan: &Plan) -> Result<(), CtlError> {
             "the roles that change have more than {ROLES_BYTES_MAX} bytes: change fewer at a time"
         ));
     }
+    let joint = joint_users(plan).len();
+    if batches(plan)
+        .first()
+        .is_some_and(|first| first.len() < joint)
+    {
+        return refused(format!(
+            "{joint} users change together with roles that they have, which is too many for one step: give those roles new names"
+        ));
+    }
     let has_connect_rules = plan
         .changes
         .iter()
@@ -180,18 +190,33 @@ fn needs_one_step(plan: &Plan) -> bool {
 }
 
 /// Whether the roles or rules of a user change. A new user may be connected by another login method.
-pub(super) fn has_other_rights(user: &Change) -> bool {
+fn has_other_rights(user: &Change) -> bool {
     ["roles", "rules"]
         .map(|name| user.field(name))
         .iter()
         .any(|[before, after]| before != after)
 }
 
-/// The requests for the users, in batches. Those that exist and get other rights come first.
+/// The users who get other rights, and have a role that changes. They must change in one step with it.
+fn joint_users(plan: &Plan) -> BTreeSet<&str> {
+    let roles = BTreeSet::from_iter(plan.set(Kind::Role).map(|role| role.name.as_str()));
+    let has_one = |user: &Change| {
+        let held = user.field("roles")[0].as_array().into_iter().flatten();
+        held.filter_map(Value::as_str)
+            .any(|role| roles.contains(role))
+    };
+    let users = plan
+        .set(Kind::User)
+        .filter(|user| has_other_rights(user) && has_one(user));
+    users.map(|user| user.name.as_str()).collect()
+}
+
+/// The requests for the users, in batches. Those that change with the roles come first.
 pub(super) fn batches(plan: &Plan) -> Vec<Vec<Value>> {
+    let joint = joint_users(plan);
     let (first, rest): (Vec<_>, Vec<_>) = plan
         .set(Kind::User)
-        .partition(|user| user.before.is_some() && has_other_rights(user));
+        .partition(|user| joint.contains(user.name.as_str()));
     let (mut batches, mut bytes) = (Vec::<Vec<Value>>::new(), 0);
     for body in first.into_iter().chain(rest).map(Change::body) {
         let size = body.to_string().len();
