@@ -166,7 +166,7 @@ class Contract:
         api("POST /sinks/{name}/test", id="hook")
         api("POST /sinks/{name}/skip", 202, id="hook")
         api("POST /sinks/{name}/dead", 202, id="hook")
-        for narrowed in [{"params": {"id": "1"}}, {"json": {"ids": ["1"]}}]:
+        for narrowed in [{"params": {"id": "1"}}, {"json": {"ids": ["1"]}}, {"json": [1]}]:
             assert requests.delete(f"{api.url}{BASE}/sinks/hook/dead", headers=api.headers, timeout=30, **narrowed).status_code == 400
         api("DELETE /sinks/{name}/dead", 204, id="hook")
         api("DELETE /sinks/{name}", 204, id="hook")

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use axum::body::HttpBody as _;
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::{Method, StatusCode};
@@ -16,8 +16,7 @@ use crate::problem::{ErrorKind, problem};
 
 /// The paths of the API begin with this.
 pub(crate) const BASE: &str = "/api/v1";
-/// Some clients send `{}` or `null` for no body.
-const EMPTY_BODY_BYTES_MAX: u64 = 5;
+const EMPTY_BODY_BYTES_MAX: usize = 64;
 
 /// Routes that belong together. The OpenAPI document calls this a tag.
 pub(crate) struct Subject {
@@ -107,23 +106,32 @@ impl Route {
             return self.handler;
         };
         let (call, schema, declared) = (Arc::clone(&handler.call), *schema, OnceLock::new());
-        let call = move |request: Request, context: Context| -> BoxFuture<'static, Response> {
+        let call = move |mut request: Request, context: Context| -> BoxFuture<'static, Response> {
             let (takes_query, takes_body) = *declared.get_or_init(|| openapi::inputs(schema));
-            let detail =
+            let call = Arc::clone(&call);
+            Box::pin(async move {
+                let refuse =
+                    |detail| problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail);
                 if !takes_query && request.uri().query().is_some_and(|query| !query.is_empty()) {
-                    "this request takes no parameters, so nothing was changed"
-                } else if !takes_body && request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX {
-                    "this request takes no body, so nothing was changed"
-                } else {
-                    return call(request, context);
-                };
-            Box::pin(async { problem(StatusCode::BAD_REQUEST, ErrorKind::InvalidRequest, detail) })
+                    return refuse("this request takes no parameters, so nothing was changed");
+                }
+                if !takes_body && !is_empty(std::mem::take(request.body_mut())).await {
+                    return refuse("this request takes no body, so nothing was changed");
+                }
+                call(request, context).await
+            })
         };
         Endpoint {
             call: Arc::new(call),
             ..self.handler
         }
     }
+}
+
+/// Some clients send `{}` or `null` for no body.
+async fn is_empty(body: Body) -> bool {
+    let bytes = to_bytes(body, EMPTY_BODY_BYTES_MAX).await;
+    bytes.is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}" | b"null"))
 }
 
 impl Access {

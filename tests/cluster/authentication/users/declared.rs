@@ -318,3 +318,37 @@ fn too_many_users_for_one_step_with_their_role_are_refused() {
         "1001 changed, 1 removed",
     );
 }
+
+#[test]
+fn a_dead_letter_that_comes_of_pruning_is_named() {
+    let (node, service) = (&start(), Service::start(None));
+    service.answer(|request| {
+        Reply::With(
+            if request.json.to_string().contains("rubbish") {
+                422
+            } else {
+                200
+            },
+            String::new(),
+        )
+    });
+    let sink =
+        json!({ "topics": ["jobs"], "batch_wait_ms": 60_000, "http": { "url": service.url("/") } });
+    expect(
+        apply(node, &json!({ "sinks": { "slow": sink } }).to_string(), ""),
+        0,
+        "1 created",
+    );
+    for payload in ["job", "rubbish", "job"] {
+        set(
+            node,
+            "publish",
+            json!({ "topic": "jobs", "payload": payload, "qos": 1 }),
+        );
+    }
+    expect(
+        apply(node, "sinks: {}", "--prune"),
+        0,
+        "deletes 1 dead letter",
+    );
+}

@@ -73,9 +73,8 @@ pub(super) fn take(api: &Api, plan: &Plan, consent: Consent) -> Result<(), CtlEr
         .try_for_each(|ban| post("/bans", &new_ban(ban)))?;
     for kind in [Kind::User, Kind::Role, Kind::Sink, Kind::Ban] {
         for change in plan.removed(kind) {
-            // Messages may have arrived since the costs were named.
-            if kind == Kind::Sink && !drain(api, change)? {
-                consent.check(data::of_removing_sink(api, &change.name))?;
+            if kind == Kind::Sink {
+                empty_sink(api, change, consent)?;
             }
             match api.delete_within(&path_of(change), CHANGE_MAX) {
                 Err(CtlError::Unknown(_)) => {}
@@ -86,16 +85,32 @@ pub(super) fn take(api: &Api, plan: &Plan, consent: Consent) -> Result<(), CtlEr
     Ok(())
 }
 
-/// Lets a sink take nothing more, and deliver what it holds. Returns whether it is empty.
-fn drain(api: &Api, removed: &Change) -> Result<bool, CtlError> {
-    let body = json!({ "name": removed.name, "topics": [NO_TOPIC], "batch_wait_ms": 0 });
-    let mut sink: Sink = api.post_within("/sinks", &body, CHANGE_MAX)?;
+/// Lets a sink that is up take nothing more, and deliver what it holds. What is left then is a cost, even if it came after the plan.
+fn empty_sink(api: &Api, removed: &Change, consent: Consent) -> Result<(), CtlError> {
+    let mut sink: Sink = api.get(&path_of(removed), &[])?;
+    let is_closed = sink.state == SinkState::Up;
+    if is_closed {
+        let body = json!({ "name": removed.name, "topics": [NO_TOPIC], "batch_wait_ms": 0 });
+        sink = api.post_within("/sinks", &body, CHANGE_MAX)?;
+    }
     let began = Instant::now();
     while sink.queue.messages > 0 && sink.state == SinkState::Up && began.elapsed() < DRAIN_MAX {
         std::thread::sleep(DRAIN_POLL);
         sink = api.get(&path_of(removed), &[])?;
     }
-    Ok(sink.queue.messages == 0)
+    let costs = data::of_removing_sink(api, &removed.name)?;
+    let why = costs.join("; ");
+    consent.check(Ok(costs)).map_err(|_| {
+        let state = if is_closed {
+            ", but takes no more messages"
+        } else {
+            ""
+        };
+        CtlError::Refused(format!(
+            "the sink {} was not removed{state}: {why}",
+            removed.name
+        ))
+    })
 }
 
 /// The request for a sink. If another sink is to take more, it still takes all that it took before.
