@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::task::Tasks;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::barrier::{ASK_TIMEOUT, Barrier, GATHER_TIMEOUT, RETRY};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{AppliedRequest, envelope};
 use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;

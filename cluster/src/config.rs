@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::tls::Tls;
+use flotte_cluster_process::tls::Tls;
 pub use flotte_cluster_state::group::Usage;
 pub use flotte_cluster_state::meta::RetainedLimits;
 use flotte_cluster_steps::barrier::barrier_max;
 pub use flotte_cluster_steps::clients::budget::SetLimits;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::Endpoint;
 
 pub use crate::disk_space::DiskLimits;

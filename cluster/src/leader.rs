@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::clock::{boot_instant, wall_ms};
-use flotte_cluster_base::replica::{ProposeError, Role};
-use flotte_cluster_base::task::spawn_until;
+use flotte_cluster_process::clock::{boot_instant, wall_ms};
+use flotte_cluster_process::task::spawn_until;
 use flotte_cluster_raft::{Group, SubmitError};
 use flotte_cluster_state::leader::{Draft, responses};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_state::state_time::{LeaderClock, StateTime};
 use flotte_cluster_steps::proposer::SMALL_WINDOW;
+use flotte_cluster_types::replica::{ProposeError, Role};
 use flotte_proto::{Batch, Comparison, ProposeResponse, SpillRule};
 use futures::StreamExt;
 use futures::future::BoxFuture;

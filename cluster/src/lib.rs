@@ -18,12 +18,11 @@ mod routings;
 mod runtime;
 
 pub use flotte_cluster_backup as backup;
-pub use flotte_cluster_base::{
-    allocator, clock, descriptors, eviction, glob, id, level, log_limit, problem, tick,
-};
-pub use flotte_cluster_sinks as sinks;
+pub use flotte_cluster_process::{allocator, clock, descriptors, eviction, log_limit, tick};
+pub use flotte_cluster_sink_catalog as sinks;
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};
+pub use flotte_cluster_types::{glob, id, level, problem};
 pub use flotte_cluster_users as users;
 
 /// The messages between nodes that the broker fills in or reads.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::budget::Memory;
 use flotte_cluster_steps::duties::presence::{Receiver, Round as PresenceRound};
 use flotte_cluster_steps::link::{Delivered, Unsettled};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
 };

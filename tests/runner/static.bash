@@ -90,11 +90,12 @@ stage_layers() {
     # All but flotte-hosts, which knows nothing of MQTT.
     never flotte-bench 'flotte(-[^h].*|-http)?' || failed=1
     never flotte-hosts 'flotte.*' || failed=1
+    never flotte-cluster-types 'tokio.*|mio|flotte.*' || failed=1
     never flotte-proto 'flotte.*' || failed=1
     never flotte-cluster 'flotte|flotte-tests' || failed=1
     never flotte 'openraft.*' --depth 1 || failed=1
     never flotte-cluster 'openraft.*' --depth 1 || failed=1
-    never flotte-cluster-steps 'openraft.*|flotte-cluster-(journal|net|store)' || failed=1
+    never flotte-cluster-steps 'openraft.*|flotte-cluster-(datadir|journal|net)' || failed=1
     never flotte 'flotte-tests' || failed=1
     never flotte-cli 'flotte-core' || failed=1
     absent "state and router import none of their users" 'crate::(connection|drain|listener|rebalance|sparkplug|sys)\b' \

@@ -20,11 +20,16 @@ from nodes import GUIDE, Nodes
 IS_LONG = os.environ.get("FLOTTE_LONG") == "1"
 
 
-def test_the_page_fleet_to_postgres(flotte, database):
+def test_the_page_fleet_to_postgres(flotte):
     page = GUIDE / "fleet-to-postgres.md"
-    assert 0 < page.read_text(encoding="utf-8").count("\n$ ") <= 10
-    with tutorial.reading({"bin/flotte": flotte}) as reader:
-        (reader.folder / "db").write_text(far_ends.PASSWORD + "\n")
+    _, steps = page.read_text(encoding="utf-8").split("\n## 1. ")
+    assert 0 < steps.count("\n$ ") <= 10
+    with far_ends.postgres() as database, tutorial.reading({"bin/flotte": flotte}) as reader:
+        # The page creates both. Its `sudo -iu postgres psql` becomes the administrator of this server.
+        database.as_admin("DROP DATABASE fleet", "DROP USER flotte")
+        sudo = reader.folder / "bin/sudo"
+        sudo.write_text(f'#!/bin/sh\nshift 2\nexec "$@" -X -h {database.directory} -p {database.port} postgres admin\n')
+        sudo.chmod(0o700)
         reader.ports["5432"] = database.port
         reader.repeated = ("flotte ctl sinks list", "PGPASSWORD=")
         assert all(reader.follow(page))
@@ -63,7 +68,7 @@ def main():
                         run(vars(to_kafka) | vars(faults), nodes, brokers)
                 # The last of these kills a node.
                 run(vars(to_postgres), nodes, database)
-            run(globals(), flotte, database)
+        run(globals(), flotte)
     results.append(node_logs.report())
     print(f"sinks: {results.count(True)} passed, {results.count(False)} failed")
     return len(results) == 1 or not all(results)

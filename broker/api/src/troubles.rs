@@ -1,7 +1,7 @@
 //! The problems of a node, each with its kind.
 
-use flotte_cluster_base::fatal::RECOVERY_FAILED;
-use flotte_cluster_base::problem::{Kind, Problem};
+use flotte_cluster_process::fatal::RECOVERY_FAILED;
+use flotte_cluster_types::problem::{Kind, Problem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

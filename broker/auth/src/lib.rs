@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::log_limit::LogLimit;
+use flotte_cluster_process::log_limit::LogLimit;
 use flotte_config as config;
 use flotte_config::SetupError;
 use flotte_config::auth::Method;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::log_limit::LogLimit;
+use flotte_cluster_process::log_limit::LogLimit;
 use flotte_config::{SetupError, Size, Url};
 use flotte_http::{Connector, Pool, Proxied, USER_AGENT, root_cause};
 use flotte_transport::ClientTls;

@@ -168,7 +168,23 @@ fn in_all_crates(directive: &str) -> Vec<String> {
         _ => &[],
     };
     let moved = crates.iter().map(|name| format!("{family}_{name}{module}"));
-    moved.chain([directive.to_owned()]).collect()
+    let all = moved.chain([directive.to_owned()]);
+    all.flat_map(|one| [in_renamed_crate(&one), Some(one)])
+        .flatten()
+        .collect()
+}
+
+/// A directive may name a crate as a released version called it.
+fn in_renamed_crate(directive: &str) -> Option<String> {
+    const RENAMED: [(&str, &str); 3] = [
+        ("base", "process"),
+        ("parts", "machine"),
+        ("store", "datadir"),
+    ];
+    let name = directive.trim().strip_prefix("flotte_cluster_")?;
+    RENAMED
+        .iter()
+        .find_map(|(old, new)| Some(format!("flotte_cluster_{new}{}", name.strip_prefix(old)?)))
 }
 
 fn filter(level: &Level) -> Result<EnvFilter, Error> {
@@ -312,6 +328,35 @@ mod tests {
         assert!(debugs!("flotte_cluster_steps::lease"));
         assert!(!debugs!("flotte_core::router"));
         assert!(!debugs!("flotte_auth::http"));
+    }
+
+    #[test]
+    fn a_directive_finds_a_crate_by_its_released_name() {
+        macro_rules! debugs {
+            ($level:literal, $target:literal) => {
+                enabled($level, || tracing::enabled!(target: $target, tracing::Level::DEBUG))
+            };
+        }
+        assert!(debugs!(
+            "flotte_cluster_store=debug",
+            "flotte_cluster_datadir::rejoin"
+        ));
+        assert!(debugs!(
+            "flotte_cluster::store=debug",
+            "flotte_cluster_datadir"
+        ));
+        assert!(debugs!(
+            "flotte_cluster::scrub=debug",
+            "flotte_cluster_process::scrub"
+        ));
+        assert!(debugs!(
+            "flotte_cluster_parts::entries=debug",
+            "flotte_cluster_machine::entries"
+        ));
+        assert!(!debugs!(
+            "flotte_cluster_base::scrub=debug",
+            "flotte_cluster_process::fatal"
+        ));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::log_limit::LogLimit;
+use flotte_cluster_process::log_limit::LogLimit;
 use flotte_config::Config;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;

@@ -23,7 +23,7 @@ mod wire;
 
 use std::sync::{Arc, OnceLock};
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_config::{Config, SetupError};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::packet::Publish;

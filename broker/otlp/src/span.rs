@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::property::Properties;
 use flotte_mqtt::session::{self, AckOutcome, Acked, Delivery, Message, Settled};
 use flotte_mqtt::topic::TopicName;

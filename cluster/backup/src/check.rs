@@ -2,7 +2,7 @@
 //! verified gives no void command. A changed rule needs a new feature level.
 
 use bytes::Bytes;
-use flotte_cluster_sinks::Sink;
+use flotte_cluster_sink_catalog::Sink;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};

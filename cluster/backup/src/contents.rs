@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
 use flotte_mqtt::topic::DeviceTopics;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupQueueSize, BackupShare};

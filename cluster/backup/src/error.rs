@@ -1,7 +1,7 @@
 //! Why a backup or a restore fails. Each message says the way out.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 
 use super::FileError;
 

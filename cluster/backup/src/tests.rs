@@ -1,6 +1,6 @@
 //! Tests of the file format.
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupHead, BackupMessage, BackupSession, BackupSubscription};
 

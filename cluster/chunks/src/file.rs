@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::log_limit::LogLimit;
-use flotte_cluster_base::{dirs, scrub};
+use flotte_cluster_process::descriptors::retry_on_shortage;
+use flotte_cluster_process::log_limit::LogLimit;
+use flotte_cluster_process::{dirs, scrub};
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;

@@ -9,5 +9,5 @@ mod store;
 mod tests;
 
 pub use file::{ChunkFile, Content, REPAIR_WITHIN};
-pub use flotte_cluster_base::chunk_id::ChunkId;
+pub use flotte_cluster_types::chunk_id::ChunkId;
 pub use store::{ChunkStore, Pinned};

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use bytes::Bytes;
-use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::dirs;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_process::descriptors::retry_on_shortage;
+use flotte_cluster_process::dirs;
+use flotte_cluster_types::id::GroupId;
 use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 

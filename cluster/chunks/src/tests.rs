@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use tempfile::tempdir;
 
 use crate::{ChunkFile, ChunkId, ChunkStore, Content};

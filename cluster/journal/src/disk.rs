@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use flotte_cluster_base::descriptors::retry_on_shortage;
+use flotte_cluster_process::descriptors::retry_on_shortage;
 
 /// A new segment is filled with zeroes in chunks of this size. Newer kernels cache a file in units as large as its first writes,
 /// and each later append makes a whole unit dirty.
@@ -55,7 +55,7 @@ pub(super) struct RealDisk {
 impl RealDisk {
     /// Opens the directory, creating it when it is missing.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
-        flotte_cluster_base::dirs::create(dir)?;
+        flotte_cluster_process::dirs::create(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
             handle: retry_on_shortage(|| File::open(dir))?,
@@ -149,7 +149,7 @@ impl DiskFile for File {
     }
 
     fn bypass_cache(&self, bytes: u64) {
-        flotte_cluster_base::scrub::bypass_cache(self, bytes);
+        flotte_cluster_process::scrub::bypass_cache(self, bytes);
     }
 }
 

@@ -4,7 +4,7 @@
 use std::io::{self, BufReader, Read};
 use std::sync::atomic::Ordering;
 
-use flotte_cluster_base::scrub::{READ_BYTES, is_transient, paced};
+use flotte_cluster_process::scrub::{READ_BYTES, is_transient, paced};
 
 use super::disk::{Disk, DiskFile};
 use super::format::{self, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use flotte_cluster_base::eviction::{Place, Places};
+use flotte_cluster_process::eviction::{Place, Places};
 use flotte_proto::Hello;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll};
 
-use flotte_cluster_base::tls::Tls;
+use flotte_cluster_process::tls::Tls;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;

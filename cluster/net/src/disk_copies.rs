@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotte_cluster_base::replica::JournalEnd;
+use flotte_cluster_types::replica::JournalEnd;
 use flotte_proto::{DiskCopy, Hello, ProbeRequest};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::Hello;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::descriptors;
-use flotte_cluster_base::eviction::Places;
-use flotte_cluster_base::log_limit::LogLimit;
-use flotte_cluster_base::tls::Tls;
+use flotte_cluster_process::descriptors;
+use flotte_cluster_process::eviction::Places;
+use flotte_cluster_process::log_limit::LogLimit;
+use flotte_cluster_process::tls::Tls;
 use flotte_proto::node_server::NodeServer;
 use futures::{Stream, StreamExt};
 use metrics::counter;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use flotte_cluster_base::task::TURNS;
+use flotte_cluster_process::task::TURNS;
 use flotte_proto::envelope::Body;
 use flotte_proto::{ControlFrame, Envelope, Hello, Piece};
 use futures::Stream;

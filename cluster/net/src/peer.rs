@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::log_limit::{LOG_EVERY, LogLimit};
+use flotte_cluster_process::log_limit::{LOG_EVERY, LogLimit};
 use flotte_proto::envelope::Body;
 use flotte_proto::node_client::NodeClient;
 use flotte_proto::{ControlFrame, Envelope, Hello};

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use tokio::time::sleep;
 
 use super::calls::Session;

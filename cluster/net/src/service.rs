@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use flotte_cluster_base::log_limit::LogLimit;
+use flotte_cluster_process::log_limit::LogLimit;
 use flotte_proto::envelope::Body;
 use flotte_proto::node_server::Node;
 use flotte_proto::{

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use flotte_cluster_base::tls::{Credentials, Tls};
+use flotte_cluster_process::tls::{Credentials, Tls};
 use metrics::{Gauge, gauge};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader, ReadBuf};

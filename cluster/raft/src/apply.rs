@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::machine::{Fatal, FrozenState, Machine};
-use flotte_cluster_base::task::in_background;
+use flotte_cluster_process::task::in_background;
+use flotte_cluster_types::machine::{Fatal, FrozenState, Machine};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -385,7 +385,7 @@ pub async fn blocking<T: Send + 'static>(
 ) -> io::Result<T> {
     let run = || {
         let result = work();
-        flotte_cluster_base::allocator::release_after_work();
+        flotte_cluster_process::allocator::release_after_work();
         result
     };
     tokio::task::spawn_blocking(run)

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto as proto;
 use flotte_proto::log_payload::Payload as PayloadKind;
 use openraft::EntryPayload;

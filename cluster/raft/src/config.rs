@@ -1,7 +1,7 @@
 //! Timeouts and limits of a group.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::ENTRY_BYTES_MAX;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::replica::ENTRY_BYTES_MAX;
 use openraft::SnapshotPolicy;
 
 /// How long a follower may take to restore a snapshot that it has received, in ms.

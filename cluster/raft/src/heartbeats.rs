@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::replica::GroupStatus;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::replica::GroupStatus;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;

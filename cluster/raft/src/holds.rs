@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use parking_lot::Mutex;
 
 /// How long a hold outlasts its transfer. By then the library sends entries, and postpones purges by itself.

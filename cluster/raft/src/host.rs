@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use flotte_cluster_base::fatal::FatalSignal;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::LogPosition;
 use flotte_cluster_journal::Journal;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::fatal::FatalSignal;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::LogPosition;
 
 use super::apply::blocking;
 use super::log::LogStore;

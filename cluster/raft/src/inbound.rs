@@ -8,10 +8,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::task::spawn;
 use flotte_cluster_journal::Journal;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::task::spawn;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;

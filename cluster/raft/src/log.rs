@@ -13,10 +13,10 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::LogPosition;
-use flotte_cluster_base::task::{let_others_run, spawn};
 use flotte_cluster_journal::{Durability, Journal, JournalError, Record};
+use flotte_cluster_process::task::{let_others_run, spawn};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::replica::LogPosition;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};

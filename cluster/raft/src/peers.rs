@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_net::{CallError, Network, Priority};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto as proto;
 use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_journal::Journal;
+use flotte_cluster_types::id::GroupId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::{INDEX_STEP, LogPosition};
 use flotte_cluster_journal::Journal;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::machine::Machine;
+use flotte_cluster_types::replica::{INDEX_STEP, LogPosition};
 use openraft::EntryPayload;
 
 use super::codec;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::{GroupStatus, Joint, Role};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::{GroupStatus, Joint, Role};
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 

@@ -5,7 +5,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use flotte_cluster_base::{task, tick};
+use flotte_cluster_process::{task, tick};
 use openraft::{AsyncRuntime, Instant, OptionalSend, TokioInstant, TokioRuntime};
 
 use super::watch_channel::WatchChannel;

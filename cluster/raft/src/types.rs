@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use openraft::OptionalSend;
 use openraft::impls::{BoxedErrorSource, InlineBatch};
 use openraft::raft::responder::Responder;

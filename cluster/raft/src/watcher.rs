@@ -6,12 +6,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::fatal::{FatalError, FatalSignal};
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::{GroupStatus, Role};
-use flotte_cluster_base::tick;
 use flotte_cluster_journal::Journal;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::fatal::{FatalError, FatalSignal};
+use flotte_cluster_process::tick;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::{GroupStatus, Role};
 use metrics::{Gauge, gauge};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;

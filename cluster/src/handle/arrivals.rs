@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, usage_of_open};
 use flotte_cluster_steps::clients::open::Arrived;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{Open, UsageAsked};
 use futures::future::join_all;

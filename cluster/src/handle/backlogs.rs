@@ -1,7 +1,7 @@
 //! Lets operators read the queues in the local replicas, and the budget that this node has for all of them.
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Backlog, Counts, EndedBacklog};
+use flotte_cluster_types::id::GroupId;
 
 use super::Cluster;
 

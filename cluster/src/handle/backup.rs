@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_backup::{Contents, Error, Verifier};
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::{MetaState, retained_memory};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::DevicePattern;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 
 use super::Cluster;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::{Usage, usage_of_open};
 use flotte_cluster_steps::clients::commands;
 use flotte_cluster_steps::clients::open::{KICK_WAIT, LOOK_AFTER, OpenAttempt, Order};
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     BeginPresence, ChangeWill, ChangeWillReply, Close, Kick, Limits, Open, OpenReply, Purge,
@@ -249,7 +249,7 @@ impl Cluster {
         drop(reserved.opening);
     }
 
-    /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](flotte_cluster_base::level::FeatureLevel::WILL_CHANGES).
+    /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](flotte_cluster_types::level::FeatureLevel::WILL_CHANGES).
     pub async fn change_will(
         &self,
         change: ChangeWill,
@@ -260,7 +260,7 @@ impl Cluster {
         self.change_client(&client, user, bytes, command).await
     }
 
-    /// Stores a topic id of a client of `user`. The cluster must have [`SN_SESSIONS`](flotte_cluster_base::level::FeatureLevel::SN_SESSIONS).
+    /// Stores a topic id of a client of `user`. The cluster must have [`SN_SESSIONS`](flotte_cluster_types::level::FeatureLevel::SN_SESSIONS).
     pub async fn store_topic_id(
         &self,
         store: StoreTopicId,
@@ -296,7 +296,7 @@ impl Cluster {
     }
 
     /// Asks for the presence events of an open connection. The cluster must have
-    /// [`PRESENCE`](flotte_cluster_base::level::FeatureLevel::PRESENCE).
+    /// [`PRESENCE`](flotte_cluster_types::level::FeatureLevel::PRESENCE).
     pub async fn begin_presence(&self, client: Bytes, epoch: u64) -> Result<(), Refused> {
         let (incarnation, node) = (self.incarnation()?, self.node_name());
         let group = incarnation.group_of(&client);

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{device_version, device_will_yields, is_device_version};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::{DeviceGroups, MetaState, Retained};
 use flotte_cluster_steps::devices::leftovers::Leftovers;
 use flotte_cluster_steps::devices::{Found, Page, branches};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use flotte_proto::retained_asked::Kind;
 use flotte_proto::{BranchesAsked, RetainedAnswer};

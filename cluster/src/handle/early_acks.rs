@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_steps::clients::kicks::{CALL_TIMEOUT, target};
+use flotte_cluster_types::id::NodeRef;
 use flotte_mqtt::QoS;
 use flotte_proto::envelope::Body;
 use flotte_proto::{Kick, KickRequest};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::fences::FENCED_MS;
 use flotte_cluster_state::group::Growing;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::session_command::Command;
 use flotte_proto::{

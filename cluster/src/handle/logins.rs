@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::envelope::Body;
 use flotte_proto::{LoginsRequest, LoginsResponse};
 

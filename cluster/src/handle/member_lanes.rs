@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_steps::clients::member::join_of_lanes;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
 use flotte_proto::{JoinShare, JoinShareReply, ShareLane};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

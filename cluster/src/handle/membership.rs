@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use futures::future::BoxFuture;
 
 use super::Cluster;

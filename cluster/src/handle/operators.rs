@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::Usage;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{ClientsRequest, ClientsResponse, SummaryPage};
 use futures::future::BoxFuture;
 

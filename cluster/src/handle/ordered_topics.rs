@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::Patience;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::envelope::Body;
 use flotte_proto::session_command::Command;

@@ -1,8 +1,8 @@
 //! Adds patterns of device topics, lists them, and suggests some.
 
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_steps::devices::{sample, suggest};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::{DevicePattern, TopicFilter};
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;

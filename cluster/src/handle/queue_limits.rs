@@ -1,7 +1,7 @@
 //! The limits of durable queues.
 
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::QueueOwner;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::QueueLimits;
 use futures::future::BoxFuture;
 

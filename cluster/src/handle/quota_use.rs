@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Usage, Users};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::StorageLimit;
 
 use super::Cluster;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     OutboxKey, RefusePublish, RefusePublishReply, Release, ReleaseReply, StorePublish,

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{GroupMachine, PageSize, QueueWatcher, QueuedCopy};
 use flotte_cluster_state::meta::DeviceGroups;
 use flotte_cluster_steps::clients::acks::QueueKey;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     Addressee, DeviceSubscribe, Enqueue, Fate, Open, Publication, QueueLimits, ReplayStep,

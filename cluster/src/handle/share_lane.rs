@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{PageSize, QueueWatcher, QueuedCopy, Shares};
 use flotte_cluster_steps::clients::acks::QueueKey;
 use flotte_cluster_steps::clients::member::{self, NOT_JOINED};
 use flotte_cluster_steps::proposer::Reply;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::session_command::Command;
 use flotte_proto::{JoinShare, JoinShareReply, LeaveShare};
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! What a node knows about the queues of all shared subscriptions.
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::ShareQueue;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::SubscriptionFilter;
 
 use super::Cluster;

@@ -6,8 +6,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{QueueWatcher, QueuedCopy};
 use flotte_cluster_state::meta::QueueRoute;
 use flotte_cluster_steps::clients::acks::{Confirm, QueueKey};
@@ -16,6 +14,8 @@ use flotte_cluster_steps::clients::member::{
     ShareTerms, has_routed_member, is_urgent, withdrawal_of_lanes,
 };
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{Fate, JoinShareReply, LeaveShare, ReadRights};
 use futures::future::{BoxFuture, try_join_all};

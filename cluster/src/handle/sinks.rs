@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_sinks::{Change, MatchedLane, Outcome, Sink};
+use flotte_cluster_sink_catalog::{Change, MatchedLane, Outcome, Sink};
 use flotte_cluster_state::group::{LaneView, Listing, PageSize, QueueWatcher, QueuedCopy};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::session_command::Command;
 use flotte_proto::{

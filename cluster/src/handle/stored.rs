@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_cluster_state::group::{Client, GroupState};
 use flotte_cluster_state::state_time::StateTime;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{QueueLimits, QueueSummary};
 
 use super::Cluster;

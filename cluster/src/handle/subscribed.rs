@@ -1,10 +1,10 @@
 //! What follows a change of the subscriptions in a session group: its result, and the routes to that group.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::parse_filter;
 use flotte_cluster_steps::clients::commands::{group_route, set_group_route};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::GroupWants;
 
 use crate::runtime::{Incarnation, Node};

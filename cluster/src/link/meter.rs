@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_steps::link::bytes_of;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::LinkFrame;
 use metrics::{Counter, Histogram, counter, histogram};
 use parking_lot::Mutex;

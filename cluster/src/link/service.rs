@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::log_limit::LogLimit;
-use flotte_cluster_base::task::spawn;
-use flotte_cluster_base::tick;
-use flotte_cluster_base::waiters::Waiters;
 use flotte_cluster_net::{Network, OutboundLink};
+use flotte_cluster_process::log_limit::LogLimit;
+use flotte_cluster_process::task::spawn;
+use flotte_cluster_process::tick;
+use flotte_cluster_process::waiters::Waiters;
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
 use flotte_cluster_steps::link::{
     Affected, Forwarded, LIMITS, LinkLimits, LinkTable, Pushed, Queued, Sender, SizeClass,
 };
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::{Forward, LinkFrame, LinkReply};
 use futures::FutureExt as _;
 use metrics::counter;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::task::spawn_until;
+use flotte_cluster_process::task::spawn_until;
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::proposer::{Gathering, Patience, Queue, Verdict};
 use parking_lot::Mutex;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::task::spawn_until;
+use flotte_cluster_process::task::spawn_until;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::{
     Core, Outcome, Patience, Pending, Queue, Refusal, Reply, Ticket, Waiting,
 };
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{Batch, BatchReply};
 use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
@@ -235,8 +235,8 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::Duration;
 
-    use flotte_cluster_base::id::NodeId;
     use flotte_cluster_state::ledger::{Admission, Ledger};
+    use flotte_cluster_types::id::NodeId;
     use flotte_proto::{Replies, batch_reply};
     use parking_lot::Mutex;
 

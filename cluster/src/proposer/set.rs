@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::proposer::{Patience, Pending, Reply};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::meta_command;
 use flotte_proto::session_command::Command;
 use tracing::error;

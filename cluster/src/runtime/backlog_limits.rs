@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::group::{BacklogSum, QueueOwner, QueueRules};
 use flotte_cluster_steps::clients::backlogs::{Limits, copies_max};
 use flotte_cluster_steps::clients::budget::{Budget, Memory, Reading};
 use flotte_cluster_steps::clients::outgrown::Sizes;
 use flotte_cluster_steps::clients::spilling::{GroupMemory, Inflow, disk_bytes_max, spill_rule};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Measure, NodeSize, QueueLimits, QueueRule, SpillRule};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_net::{NO_MEMBER_YET, PeerIdentity};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;
 use flotte_proto::{Hello, RaftRequest};

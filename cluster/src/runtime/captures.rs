@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::task::spawn;
+use flotte_cluster_process::task::spawn;
 use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::{Captured, GroupMachine, Watch};
 use flotte_cluster_state::meta::Retained;
+use flotte_cluster_types::id::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::tick;
 use flotte_cluster_chunks::{ChunkFile, Pinned, REPAIR_WITHIN};
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
+use flotte_cluster_process::fatal::FatalError;
+use flotte_cluster_process::tick;
 use flotte_cluster_raft::{Group, Repair};
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
 use tokio::task::spawn_blocking;
 
 use super::node::Node;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::GroupMachine;
+use flotte_cluster_types::id::GroupId;
 
 use super::node::{Node, Replica};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_cluster_raft::Group;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{LoadRequest, envelope};
 use metrics::gauge;
 use tracing::{debug, error, info, warn};
@@ -115,7 +115,7 @@ async fn check_disk(node: &Node, disk: &mut DiskState, aside: &mut AsideFiles) {
     if disk.handle_usage(&usage, limits) {
         node.disk.is_full.store(disk.is_full(), Ordering::Relaxed);
         let (needed, dir) = (limits.reserve(&usage), node.store.dir().display());
-        if disk.is_full() && flotte_cluster_store::lacks_inodes(node.store.dir()) {
+        if disk.is_full() && flotte_cluster_datadir::lacks_inodes(node.store.dir()) {
             error!(%dir, "the disk is full, because it has no free inodes: delete files of other programs");
         } else if disk.is_full() {
             error!(free, needed, %dir, "the disk is full: retained messages and new clients are refused until there is room");

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_net::{Handler, InboundLink, PeerIdentity, Priority};
 use flotte_cluster_steps::barrier::GATHER_TIMEOUT;
 use flotte_cluster_steps::clients::kicks::target;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 use flotte_proto::envelope::Body;
 use flotte_proto::{
     AppliedRequest, AppliedResponse, KickRequest, KickResponse, LoadResponse, OrderResponse,

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_net::{InboundLink, PeerIdentity};
 use flotte_cluster_steps::link::{Caller, bytes_of};
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{LinkFrame, LinkReply};
 use tokio::time::timeout;
 use tracing::info;

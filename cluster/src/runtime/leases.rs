@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_base::task::spawn_until;
-use flotte_cluster_base::tick;
 use flotte_cluster_net::Priority;
+use flotte_cluster_process::task::spawn_until;
+use flotte_cluster_process::tick;
 use flotte_cluster_raft::{Group, ReadError};
 use flotte_cluster_steps::lease::{
     LeaseLeader, Renewed, Renewer, Sightings, Stalls, boot_ns, full_groups,
 };
+use flotte_cluster_types::id::{NodeId, NodeRef};
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Down, RenewRequest, RenewResponse, renew_response};

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::log_limit::LogLimit;
+use flotte_cluster_datadir::Store;
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
 use flotte_cluster_net::{Identity, Network};
+use flotte_cluster_process::fatal::FatalError;
+use flotte_cluster_process::log_limit::LogLimit;
 use flotte_cluster_raft::{Group, Host};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
-use flotte_cluster_store::Store;
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 use flotte_proto::{LaggingReplica, Member, ProbeRequest};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -149,7 +149,7 @@ impl Disk {
     /// Waits until the group is not full.
     pub async fn space_for(&self, group: GroupId) {
         while self.is_full_for(group) {
-            tokio::time::sleep(flotte_cluster_base::tick::SLOW).await;
+            tokio::time::sleep(flotte_cluster_process::tick::SLOW).await;
         }
     }
 

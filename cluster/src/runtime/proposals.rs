@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
 use flotte_cluster_net::Priority;
+use flotte_cluster_process::fatal::FatalError;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::leader::{Screening, not_leader};
 use flotte_cluster_steps::proposer::{CALL_TIMEOUT, Refusal, Target};
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::{Batch, BatchReply, ProposeRequest, ProposeResponse};
 use futures::FutureExt;

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::Tasks;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_state::group::{QueueWatchers, Usage};
 use flotte_cluster_state::meta::{MetaMachine, ReplicaSet};
 use flotte_cluster_steps::clients::additions::Additions;
 use flotte_cluster_steps::clients::payloads::Payloads;
 use flotte_cluster_steps::clients::remote::{ANSWER_WITHIN, APPLIED_WITHIN, Source, UPDATES_EVERY};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{ManyAsked, SessionsRequest, SessionsResponse};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::scrub::report;
-use flotte_cluster_base::task::in_background;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::scrub::report;
+use flotte_cluster_process::task::in_background;
+use flotte_cluster_process::tick;
 use metrics::gauge;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};

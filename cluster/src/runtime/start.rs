@@ -3,18 +3,18 @@
 use std::io;
 use std::sync::Arc;
 
-use flotte_cluster_base::fatal::FatalSignal;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::task::Tasks;
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
+use flotte_cluster_datadir::{Observed, Store, StoreError};
 use flotte_cluster_journal::{Journal, JournalError};
 use flotte_cluster_net::{Claims, Identity, NameError, Names, NetConfig, NetError, Network};
+use flotte_cluster_process::fatal::FatalSignal;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_raft::{Group, GroupConfig, Host, Replicas, SnapshotError, SnapshotStore};
 use flotte_cluster_state::group::PayloadDir;
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::lease::Lease;
 use flotte_cluster_steps::membership::Bootstrap;
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
-use flotte_cluster_store::{Observed, Store, StoreError};
+use flotte_cluster_types::id::GroupId;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_journal::{Journal, JournalConfig, Record};
 use flotte_cluster_raft::NodeInfo;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, OutboxKey, Retain, RetainedMessage, retain_reply,
 };

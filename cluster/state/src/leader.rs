@@ -2,9 +2,9 @@
 //! answered. No IO except for logging.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::replica::{self, ProposeError};
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::replica::{self, ProposeError};
 use flotte_proto::batch_reply::Result as Reply;
 use flotte_proto::propose_response::Result as Response;
 use flotte_proto::{

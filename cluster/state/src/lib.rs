@@ -8,7 +8,7 @@ pub mod meta;
 #[cfg(test)]
 mod tests;
 
-pub use flotte_cluster_parts::{
+pub use flotte_cluster_machine::{
     assemblies, backup, comparisons, fences, ledger, outbox_keys, snapshot, state_time,
 };
-use flotte_cluster_parts::{cow_deque, digest, entries};
+use flotte_cluster_machine::{cow_deque, digest, entries};

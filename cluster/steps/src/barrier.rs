@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 
 /// Longest election timeout of the meta group, in ms.
 const META_ELECTION_MS_MAX: u64 = 600;
@@ -245,7 +245,7 @@ pub fn barrier_max(node_down_after: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use flotte_cluster_base::id::NodeId;
+    use flotte_cluster_types::id::NodeId;
 
     use super::*;
 

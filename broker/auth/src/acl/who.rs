@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub use flotte_cluster_base::glob::Glob;
+pub use flotte_cluster_types::glob::Glob;
 use flotte_config::network::Network;
 use flotte_mqtt::ClientId;
 use parking_lot::Mutex;

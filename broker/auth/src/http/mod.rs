@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use flotte_cluster_base::clock::wall_ms;
+use flotte_cluster_process::clock::wall_ms;
 use flotte_config::auth::{Config, Dialect, Method, WhenAway};
 use flotte_config::listener::Protocol;
 use flotte_config::{SetupError, Size};

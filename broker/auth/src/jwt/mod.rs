@@ -11,7 +11,7 @@ mod token;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::clock::wall_ms;
+use flotte_cluster_process::clock::wall_ms;
 use flotte_config::SetupError;
 use flotte_config::auth::{Config, Method};
 use flotte_mqtt::reason::ReasonCode;

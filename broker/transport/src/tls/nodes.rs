@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use flotte_cluster_base::tls::{Credentials, Tls};
+use flotte_cluster_process::tls::{Credentials, Tls};
 use flotte_config::cluster::Config;
 use metrics::gauge;
 use parking_lot::Mutex;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use tokio::time::Instant;
 
 /// A learner that lacks at most this many committed bytes has caught up.

@@ -13,10 +13,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::{GroupStatus, INDEX_STEP, LogPosition, ProposeError, Role};
 use flotte_cluster_net::Priority;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::machine::Machine;
+use flotte_cluster_types::replica::{GroupStatus, INDEX_STEP, LogPosition, ProposeError, Role};
 use flotte_proto::{RaftRequest, RaftResponse};
 use futures::future::BoxFuture;
 use learners::Learners;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::machine::Machine;
-use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_base::task::spawn;
+use flotte_cluster_process::task::spawn;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::machine::Machine;
+use flotte_cluster_types::replica::GroupStatus;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -143,7 +143,7 @@ fn unstored(group: GroupId, error: impl ToString) -> StartError {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use flotte_cluster_base::fatal::FatalError;
+    use flotte_cluster_process::fatal::FatalError;
 
     use crate::tests::nodes::{BUG, Cluster, LIMIT, steady};
 

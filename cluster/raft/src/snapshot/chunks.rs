@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_chunks::{ChunkFile, ChunkId, ChunkStore, Content};
 use flotte_cluster_net::Network;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::chunk_response::State;
 use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;
@@ -209,8 +209,8 @@ mod tests {
     use std::fs;
     use std::path::{Path, PathBuf};
 
-    use flotte_cluster_base::id::GroupId;
-    use flotte_cluster_base::machine::FrozenState;
+    use flotte_cluster_types::id::GroupId;
+    use flotte_cluster_types::machine::FrozenState;
 
     use super::*;
     use crate::types::SnapshotMeta;

@@ -12,8 +12,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_chunks::{ChunkFile, ChunkId};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto as proto;
 use prost::Message;
 

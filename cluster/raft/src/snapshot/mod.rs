@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 use file::{COPY_BYTES, HEAD_LEN, Listed, MAGIC, META_LEN_MAX, SharedFile};
 pub use file::{SnapshotFile, Staged};
-use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::machine::FrozenState;
 use flotte_cluster_chunks::ChunkId;
+use flotte_cluster_process::descriptors::retry_on_shortage;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::machine::FrozenState;
 use parking_lot::Mutex;
 use prost::Message;
 use store::Dir;
@@ -545,7 +545,7 @@ mod tests {
             meta: meta(5),
             file,
         };
-        flotte_cluster_base::descriptors::without_any(move || {
+        flotte_cluster_process::descriptors::without_any(move || {
             group.commit(&staged.path, stored, None).unwrap()
         });
     }

@@ -5,8 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::scrub::{bypass_cache, is_transient, paced};
+use flotte_cluster_process::descriptors::retry_on_shortage;
+use flotte_cluster_process::scrub::{bypass_cache, is_transient, paced};
 
 use super::file::is_whole;
 use super::{GroupSnapshots, SnapshotError, SnapshotFile, Stored, index_of};

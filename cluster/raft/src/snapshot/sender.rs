@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::scrub;
 use flotte_cluster_net::CallError;
+use flotte_cluster_process::scrub;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;

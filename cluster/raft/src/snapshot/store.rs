@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use flotte_cluster_base::descriptors::retry_on_shortage;
-use flotte_cluster_base::dirs;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_chunks::ChunkStore;
+use flotte_cluster_process::descriptors::retry_on_shortage;
+use flotte_cluster_process::dirs;
+use flotte_cluster_types::id::GroupId;
 use parking_lot::Mutex;
 
 use super::{GroupSnapshots, SnapshotError, Stored, chunks, index_of};

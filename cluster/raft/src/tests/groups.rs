@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::replica::{ProposeError, Role};
 use flotte_cluster_net::Priority;
+use flotte_cluster_process::fatal::FatalError;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::replica::{ProposeError, Role};
 use flotte_proto as proto;
 
 use super::nodes::{

@@ -1,8 +1,8 @@
 //! Lazy entries commit before their sync, but only while the group has one member.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_journal::{Durability, Journal, JournalConfig, Record};
+use flotte_cluster_types::id::NodeId;
 
 use super::nodes::{Cluster, GROUP, Node, quick, steady, until};
 use crate::codec::log_id;

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::fatal::FatalSignal;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
-use flotte_cluster_base::replica::{GroupStatus, ProposeError, Role};
 use flotte_cluster_journal::{Journal, JournalConfig};
 use flotte_cluster_net::{
     Claims, Handler, Identity, InboundLink, NetConfig, Network, PeerIdentity, Priority,
 };
+use flotte_cluster_process::fatal::FatalSignal;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::machine::{Fatal, FrozenState, Machine, RestoreError};
+use flotte_cluster_types::replica::{GroupStatus, ProposeError, Role};
 use flotte_proto::envelope::Body;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;

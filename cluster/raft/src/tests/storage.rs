@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
 use flotte_cluster_journal::{Journal, JournalConfig};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::machine::{Fatal, FrozenState, Machine, RestoreError};
 use futures::TryStreamExt;
 use openraft::StorageError;
 use openraft::storage::{RaftLogReader, RaftLogStorageExt};

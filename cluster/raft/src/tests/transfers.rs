@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto as proto;
 use flotte_proto::raft_request::Request;
 use flotte_proto::raft_response::Response;

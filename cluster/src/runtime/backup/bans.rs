@@ -1,9 +1,9 @@
 //! Bans in a backup. A restore adds them to those of the cluster, while clients cannot connect.
 
 use flotte_cluster_backup::Error;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::Ban;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::backup_record::Record;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{AddBan, BanRecord, BanReply};

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{BackupCopy, BackupShare, ShareLane};
 
 /// The lanes that the shares of a file get in this cluster. The first record of each share decides.

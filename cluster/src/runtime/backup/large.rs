@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use flotte_cluster_backup::Error;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{
     BackupMessage, MessagePart, MessagePartReply, RetainBegin, RetainPart, RetainReply,
     meta_command, session_command,

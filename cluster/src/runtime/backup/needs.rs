@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_cluster_state::group::{BacklogSum, Stored};
 use flotte_cluster_state::meta::ReplicaSet;
 use flotte_cluster_steps::clients::fitting::Need;
 use flotte_cluster_steps::clients::spilling::QUEUE_MEMORY_BYTES;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{BackupMessage, BackupQueueSize, BackupQueued};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::backup::message::{PIECE_BYTES, Records, split};
 use flotte_cluster_state::group::{GroupMachine, Watch, records_of};
 use flotte_cluster_state::meta::Retained;
 use flotte_cluster_state::outbox_keys::OutboxKeys;
 use flotte_cluster_state::state_time::StateTime;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::backup_request::Step;
 use flotte_proto::{BackupMessage, BackupRequest, BackupResponse, OutboxKey, OutboxKeysRecord};

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use flotte_cluster_backup::{Decoder, Error, Items, LeftOut, OwnUsers};
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::backup::message::PIECE_BYTES;
 use flotte_cluster_state::group::QueueOwner;
 use flotte_cluster_state::group::parse_filter;
 use flotte_cluster_steps::clients::commands::{group_route, set_group_route};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::backup_record::Record;
 use flotte_proto::restore::Command;
 use flotte_proto::restore_state::Stage;

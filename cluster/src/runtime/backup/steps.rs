@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_backup::Error;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::restore::Command;
 use flotte_proto::restore_state::Stage;
 use flotte_proto::{

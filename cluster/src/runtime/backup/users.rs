@@ -2,8 +2,8 @@
 //! It replaces only what came from an older backup and has not changed since. It enables no user that is disabled.
 
 use flotte_cluster_backup::{Error, OwnUsers};
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_cluster_users::check::{BATCH_USERS_MAX, ROLES_MAX, has_connect_rule};
 use flotte_cluster_users::{
     Change, ChangeUsers, Outcome, RoleChange, RoleNames, RoleRecord, UserChange, UserChanges,

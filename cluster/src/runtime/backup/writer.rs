@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_backup::{Encoder, Error};
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::task::spawn;
+use flotte_cluster_process::task::spawn;
 use flotte_cluster_state::backup::message::Records;
 use flotte_cluster_state::group::MOVES;
 use flotte_cluster_state::meta::{MetaState, Retained};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_cluster_users::Users;
 use flotte_proto::backup_record::Record;
 use flotte_proto::backup_request::Step;

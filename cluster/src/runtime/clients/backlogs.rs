@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::step_over;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::task::step_over;
+use flotte_cluster_process::tick;
 use flotte_cluster_state::group::{BacklogSum, QueueSizes};
 use flotte_cluster_steps::clients::cuts::Shortage;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ApplyQueueRules, GiveWay, Measure};
 use futures::FutureExt;

@@ -2,10 +2,10 @@
 //! creates the lanes of the group's shares before their cut, or before it sets a missing route.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_steps::duties::lanes::{doubtful, due_lanes, lane_command, stale_routes};
 use flotte_cluster_steps::duties::shares::missing_route;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
 use flotte_proto::session_command::Command;
 use flotte_proto::{AddLanes, AddLanesReply, AskLane, SetLane, SetLaneReply, meta_command};
 use futures::future::{BoxFuture, join_all};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::clients::kicks::Answer;
 use flotte_cluster_steps::clients::outbox::{Order, OutboxFirst};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::session_command::Command;
 use flotte_proto::{OutboxDone, ReturnedMessages};
 use futures::future::OptionFuture;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_cluster_steps::duties::presence::Rounds;
 use flotte_proto::session_command::Command;
 use futures::future::OptionFuture;

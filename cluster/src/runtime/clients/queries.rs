@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_net::CallError;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{ClientsRequest, ClientsResponse, envelope};
 
 use crate::local::Unanswered;

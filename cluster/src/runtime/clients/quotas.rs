@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{Usage, Users};
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Limits, Member, SetClientsBudget, UsageAnswer};
 

@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::PageSize;
 use flotte_cluster_steps::clients::remote::{
     APPLIED_WITHIN, UPDATES_EVERY, encode_copy, encode_piece,
 };
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{

@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{QueuedCopy, Shares};
 use flotte_cluster_steps::clients::acks::QueueKey;
 use flotte_cluster_steps::clients::remote::{AGAIN, Fetched, Reading, Rest, decode_copy};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
     CopiesAsked, ReadCopy, SessionsResponse, SnTopicId, Subscription, SubscriptionsAsked,

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::meta::retained_memory;
 use flotte_cluster_steps::clients::commands::retain_parts;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Retain, RetainReply, SetRetainedBudget, retain_reply};
 use futures::future::BoxFuture;

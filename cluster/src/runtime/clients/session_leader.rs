@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_cluster_state::group::OutboxEntry;
 use flotte_cluster_steps::clients::kicks::end_session;
 use flotte_cluster_steps::duties::{Done, Duties, Order, View};
+use flotte_cluster_types::id::{GroupId, NodeRef};
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::{OutboxKey, meta_command};
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;

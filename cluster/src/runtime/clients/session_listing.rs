@@ -1,9 +1,9 @@
 //! Statistics and paged lists of the clients in the session groups, for operators.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_cluster_state::group::{Client, Counts, GroupMachine, GroupState, Sums, Usage};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{ClientSummary, ClientsResponse, QueueSummary, SummaryPage};
 use prost::Message;
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::spawn;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::task::spawn;
+use flotte_cluster_process::tick;
 use flotte_cluster_state::group::{Absent, parse_filter};
 use flotte_cluster_steps::clients::member::has_routed_member;
 use flotte_cluster_steps::duties::shares::{self, MOVES_MAX, Move, ShareDuties};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::task::spawn_until;
+use flotte_cluster_process::task::spawn_until;
 use flotte_cluster_steps::devices as steps;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::envelope::Body;
 use flotte_proto::{AliveRequest, AliveResponse};
 use futures::future::join_all;

@@ -11,8 +11,8 @@ pub mod rounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::devices::Usages;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
 use flotte_proto::sessions_request::Ask;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::devices::leftovers::MoveStep;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Adopt, ChangeDeviceTopics, RefusedReply, RetainReply, retain_reply};

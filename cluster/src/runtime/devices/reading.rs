@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupMachine, index_of_version, is_device_version};
 use flotte_cluster_steps::clients::remote::{AGAIN, APPLIED_WITHIN};
 use flotte_cluster_steps::devices::leftovers::Leftovers;
 use flotte_cluster_steps::devices::{Found, Page, branches, piece};
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::TopicFilter;
 use flotte_proto::retained_asked::Kind;
 use flotte_proto::sessions_request::Ask;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::group::device_version;
 use flotte_cluster_state::meta::retained_memory;
 use flotte_cluster_steps::devices::{Reserved, leftovers};
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Answer;
 use flotte_proto::retained_asked::Kind;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_steps::barrier::{ASK_TIMEOUT, RETRY};
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::AppliedRequest;
 use flotte_proto::envelope::Body;
 use futures::future::join_all;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::task::Tasks;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_steps::clients::acks::{
     Acks, GATHER, GATHER_LAZY, GATHER_SHARED, notify_waiters,
 };
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::SettleReply;
 use flotte_proto::session_command::Command;
 use futures::FutureExt;

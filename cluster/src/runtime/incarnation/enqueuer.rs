@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::task::Tasks;
-use flotte_cluster_base::waiters::Waiters;
+use flotte_cluster_process::task::Tasks;
+use flotte_cluster_process::waiters::Waiters;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::commands::split;
 use flotte_cluster_steps::link::SizeClass;
 use flotte_cluster_steps::proposer::Reply;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
@@ -467,8 +467,8 @@ impl Enqueuer {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use flotte_cluster_base::id::NodeRef;
     use flotte_cluster_steps::proposer::Refusal;
+    use flotte_cluster_types::id::NodeRef;
     use flotte_proto::{Batch, BatchReply, Replies, batch_reply};
     use tokio_util::sync::CancellationToken;
 

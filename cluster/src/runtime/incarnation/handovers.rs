@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::task::Tasks;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_steps::clients::open::KICK_WAIT;
 use futures::future::{BoxFuture, FutureExt, WeakShared, join_all};
 use parking_lot::Mutex;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::task::Tasks;
 use flotte_cluster_net::Network;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_state::meta::MetaMachine;
 use flotte_cluster_steps::clients::kicks::{Answer, CALL_TIMEOUT, Kicks, Order, target};
 use flotte_proto::envelope::Body;

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotte_cluster_base::task::Tasks;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_steps::refused::Refused;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_base::task::Tasks;
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_state::group::Users;
 use flotte_cluster_steps::link::Inbox;
 use flotte_cluster_steps::membership::Readiness;
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::LaggingReplica;
 use parking_lot::Mutex;
 use tokio::sync::watch;

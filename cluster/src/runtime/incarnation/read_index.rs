@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::task::Tasks;
 use flotte_cluster_net::{Network, Priority};
+use flotte_cluster_process::task::Tasks;
 use flotte_cluster_raft::Group;
 use flotte_cluster_steps::refused::Refused;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{ReadIndexRequest, envelope, read_index_response};
 use tokio::sync::{mpsc, oneshot};
 

@@ -6,8 +6,8 @@ use std::future::ready;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::task::spawn;
 use flotte_cluster_net::address_without_dns;
+use flotte_cluster_process::task::spawn;
 use flotte_proto::Hello;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_steps::lease::Follower;
+use flotte_cluster_types::id::GroupId;
 use futures::future::join_all;
 use tracing::info;
 

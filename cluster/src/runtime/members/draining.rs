@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_raft::Group;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{Draining, LoadRequest, Member, envelope, meta_command};
 use futures::future::join_all;
 

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::grant::Grant;
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_datadir::StoreError;
 use flotte_cluster_net::check;
+use flotte_cluster_process::fatal::FatalError;
 use flotte_cluster_raft::NodeInfo;
 use flotte_cluster_steps::membership::{
     Bootstrap, GrantOrder, Probed, Step, first_placement, first_voters,
 };
-use flotte_cluster_store::StoreError;
+use flotte_cluster_types::grant::Grant;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::probe_request::Ask;
 use flotte_proto::{
     Batch, ClusterSettings, Found, Hello, LogEnd, Member, Placement, ProbeRequest, ProbeResponse,

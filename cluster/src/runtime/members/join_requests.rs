@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_net::{DiskVerdict, MEMBERS_MAX, check};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{Hello, Join, Member, ProbeResponse, RefusedReply, meta_command, probe_request};
 use tracing::{info, warn};
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::meta::can_take;
 use flotte_cluster_steps::membership::{Handovers, preferred_leader, preferred_leaders};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{SessionsRequest, SubscribersAsked};

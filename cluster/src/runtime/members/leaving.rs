@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_steps::barrier::barrier_max;
 use flotte_cluster_steps::membership::{holds_nothing, leave_waits, needed_by};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{Forget, Leaving, Member, RefusedReply, meta_command};
 use futures::future::BoxFuture;
 use prost::Message;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::replica::GroupStatus;
-use flotte_cluster_base::task::spawn;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::task::spawn;
+use flotte_cluster_process::tick;
 use flotte_cluster_steps::membership::{Goal, member_to_forget, next_moves};
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::{Forget, RefusedReply, meta_command};
 use prost::Message;
 use tracing::{info, warn};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_cluster_state::group::BacklogSum;
 use flotte_cluster_steps::clients::outgrown::{has_less_memory, to_give_up};
 use flotte_cluster_steps::membership::Move;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{LoadRequest, Measure, SizeAsked};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_steps::membership::Bootstrap;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::{Hello, ProbeRequest, ProbeResponse, probe_request};
 use parking_lot::Mutex;
 use tracing::{debug, info};
@@ -134,7 +134,7 @@ impl Membership {
     }
 
     /// Saves the id of the cluster that this node now belongs to.
-    pub(crate) fn adopt(&self, cluster_id: u64) -> Result<(), flotte_cluster_store::StoreError> {
+    pub(crate) fn adopt(&self, cluster_id: u64) -> Result<(), flotte_cluster_datadir::StoreError> {
         info!(
             cluster = format_args!("{cluster_id:016x}"),
             "this node now belongs to a cluster"

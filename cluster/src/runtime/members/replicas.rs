@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::spawn_until;
 use flotte_cluster_net::Priority;
+use flotte_cluster_process::fatal::FatalError;
+use flotte_cluster_process::task::spawn_until;
 use flotte_cluster_raft::{Group, GroupConfig, InitializeError, NodeInfo, Replicas};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
 use flotte_cluster_state::meta::{MetaState, ReplicaSet};
 use flotte_cluster_steps::membership::{Goal, LogEnds, starts_replica, stops_replica, taken_back};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Member, Settled, meta_command};
 use tracing::{info, warn};
 
@@ -118,7 +118,7 @@ pub async fn run_groups(node: Arc<Node>, payloads: PayloadDir) {
         let wait = async {
             tokio::select! {
                 changed = membership.changed() => changed.is_ok(),
-                () = flotte_cluster_base::tick::pause(pause) => true,
+                () = flotte_cluster_process::tick::pause(pause) => true,
             }
         };
         if node.shutdown.run_until_cancelled(wait).await != Some(true) {

@@ -1,7 +1,7 @@
 //! Changes the number of meta voters and of replicas while the cluster runs, and reports how far the moves are.
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_steps::membership::Progress;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{RefusedReply, Reshape, meta_command};
 use futures::future::BoxFuture;
 use prost::Message;

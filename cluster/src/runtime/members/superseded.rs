@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::fatal::FatalError;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::tick;
-use flotte_cluster_store::{StoreError, recovery};
+use flotte_cluster_datadir::{StoreError, recovery};
+use flotte_cluster_process::fatal::FatalError;
+use flotte_cluster_process::tick;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::probe_request::Ask;
 use flotte_proto::{Hello, ProbeResponse};
 use tracing::{error, warn};

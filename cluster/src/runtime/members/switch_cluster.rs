@@ -4,8 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flotte_cluster_datadir::StoreError;
 use flotte_cluster_net::{CallError, check};
-use flotte_cluster_store::StoreError;
 use flotte_proto::{Hello, Member, ProbeRequest, ProbeResponse};
 use futures::future::BoxFuture;
 

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::Usage;
 use flotte_cluster_state::meta::{Layout, ReplicaSet};
 use flotte_cluster_steps::clients::fitting::{Capacity, Cause, Lack, Need, has_newcomer};
 use flotte_cluster_steps::clients::outgrown::has_less_memory;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::sessions_request::Ask;

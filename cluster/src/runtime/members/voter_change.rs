@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_raft::{Group, MembershipError, NodeInfo, TransferError};
 use flotte_cluster_steps::membership::{Goal, Next, next_step};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::Member;
 use tracing::info;
 

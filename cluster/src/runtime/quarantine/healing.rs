@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
+use flotte_cluster_datadir::{Lock, Store, StoreError, space};
 use flotte_cluster_net::{Claims, Identity, MEMBERS_MAX, NetConfig};
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
-use flotte_cluster_store::{Lock, Store, StoreError, space};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{Hello, ProbeRequest, ProbeResponse};
 use futures::future::join_all;
 use tokio::sync::watch;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotte_cluster_base::tick;
-use flotte_cluster_store::Observed;
+use flotte_cluster_datadir::Observed;
+use flotte_cluster_process::tick;
 use futures::StreamExt as _;
 use futures::future::ready;
 use futures::stream::FuturesUnordered;

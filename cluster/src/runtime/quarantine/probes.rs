@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_datadir::quarantine::{Cause, Quarantine};
 use flotte_cluster_net::DiskVerdict;
 use flotte_cluster_steps::membership::needed_by;
-use flotte_cluster_store::quarantine::{Cause, Quarantine};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{DiskCopy, Hello, Member, ProbeRequest, ProbeResponse};
 use parking_lot::Mutex;
 use tracing::error;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use flotte_cluster_base::tick;
+use flotte_cluster_process::tick;
 use flotte_proto::Measure;
 use tokio::task::spawn_blocking;
 use tracing::warn;

@@ -4,14 +4,14 @@
 use std::error::Error;
 use std::path::Path;
 
-use flotte_cluster_base::fatal::{FatalSignal, RECOVERY_FAILED};
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::machine::Machine as _;
+use flotte_cluster_datadir::{Store, StoreError, recovery};
 use flotte_cluster_journal::Journal;
+use flotte_cluster_process::fatal::{FatalSignal, RECOVERY_FAILED};
 use flotte_cluster_raft::{NodeInfo, Replicas, SnapshotStore};
 use flotte_cluster_state::group::{GroupMachine, PayloadDir};
 use flotte_cluster_state::meta::MetaMachine;
-use flotte_cluster_store::{Store, StoreError, recovery};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::machine::Machine as _;
 use flotte_proto::Member;
 use tracing::{error, info, warn};
 

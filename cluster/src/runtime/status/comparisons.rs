@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::clock::thread_cpu_time;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::in_background;
+use flotte_cluster_process::clock::thread_cpu_time;
+use flotte_cluster_process::task::in_background;
 use flotte_cluster_raft::Group;
 use flotte_cluster_state::comparisons::{Asked, Comparisons, Outcome, request};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::Comparison;
 use metrics::counter;
 use tokio::time::{Instant, sleep_until};

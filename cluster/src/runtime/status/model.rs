@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::problem::Problem;
-use flotte_cluster_base::replica::{Joint, Role};
 use flotte_cluster_state::comparisons::Outcome;
 use flotte_cluster_steps::link::Queued;
 use flotte_cluster_steps::proposer::Pending;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::problem::Problem;
+use flotte_cluster_types::replica::{Joint, Role};
 
 use crate::disk_space::Usage;
 

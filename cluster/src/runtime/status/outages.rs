@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::log_limit::LogLimit;
-use flotte_cluster_base::tick;
+use flotte_cluster_process::log_limit::LogLimit;
+use flotte_cluster_process::tick;
+use flotte_cluster_types::id::GroupId;
 use metrics::counter;
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -228,7 +228,7 @@ impl Outages {
 
 #[cfg(test)]
 mod tests {
-    use flotte_cluster_base::log_limit::LOG_EVERY;
+    use flotte_cluster_process::log_limit::LOG_EVERY;
 
     use super::*;
 

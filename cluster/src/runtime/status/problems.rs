@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::problem::{Kind, Problem};
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::problem::{Kind, Problem};
 
 use super::absence::Absence;
 use super::model::{GroupStatus, NodeStatus, State};
@@ -391,7 +391,7 @@ pub fn groups_named(groups: &[GroupId]) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use flotte_cluster_base::replica::{Joint, Role};
+    use flotte_cluster_types::replica::{Joint, Role};
 
     use super::*;
 
@@ -411,7 +411,7 @@ mod tests {
             leader: id == 1,
             voter: true,
             connected: true,
-            feature_level: flotte_cluster_base::level::FeatureLevel::KNOWN,
+            feature_level: flotte_cluster_types::level::FeatureLevel::KNOWN,
             down_after_ms: 2_000,
         }
     }

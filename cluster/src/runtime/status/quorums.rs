@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::tick;
 use flotte_cluster_net::Priority;
+use flotte_cluster_process::tick;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use futures::future::join_all;
 
 use crate::runtime::incarnation::read_index::ask_read_index;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flotte_cluster_base::clock::wall_ms;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::problem::{Kind, Problem};
+use flotte_cluster_process::clock::wall_ms;
 use flotte_cluster_raft::Group;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::problem::{Kind, Problem};
 
 use super::comparisons::outcomes;
 use super::model::{GroupStatus, NodeStatus, State, Status};

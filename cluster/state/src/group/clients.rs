@@ -5,8 +5,8 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{Open, OutboxMessage, SnTopicId};
 use prost::Message;

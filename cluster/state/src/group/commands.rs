@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use flotte_cluster_backup::check;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{SessionCommand, Subscribe};
 use prost::Message;

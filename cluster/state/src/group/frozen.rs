@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use flotte_cluster_base::machine::FrozenState;
 use flotte_cluster_chunks::ChunkId;
+use flotte_cluster_types::machine::FrozenState;
 use flotte_mqtt::topic::NameTree;
 use flotte_proto::{AssemblyRecord, ClientRecord, DigestPart, GroupRecord, group_record};
 

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
-use flotte_cluster_base::task::long_step;
 use flotte_cluster_chunks::ChunkStore;
+use flotte_cluster_process::task::long_step;
+use flotte_cluster_types::id::{GroupId, NodeRef};
+use flotte_cluster_types::machine::{Fatal, FrozenState, Machine, RestoreError};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 

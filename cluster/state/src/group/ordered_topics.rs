@@ -1,7 +1,7 @@
 //! The topics on which the clients of a group publish ordered QoS 0. Such a message can wait in a queue for longer than its
 //! connection lasts. The next connection must take the same way, or it would overtake the message (P9).
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{OrderTopic, OrderTopicReply};
 
 use super::clients::Client;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::cow_map::CowMap;
 use flotte_proto::{OutboxMessage, ReturnedMessage, ReturnedMessages};
 use prost::Message;

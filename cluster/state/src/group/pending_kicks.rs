@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_types::id::{NodeId, NodeRef};
 
 /// A session that ended or moved to another node without a request from its home.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

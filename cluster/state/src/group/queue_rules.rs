@@ -1,6 +1,6 @@
 //! Finds the limits of a queue by the name of its client, its user or its shared subscription.
 
-use flotte_cluster_base::glob::Glob;
+use flotte_cluster_types::glob::Glob;
 use flotte_proto::{QueueLimits, QueueRule};
 
 /// Whose queue it is.

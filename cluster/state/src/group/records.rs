@@ -4,8 +4,8 @@ use std::iter;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_chunks::ChunkStore;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{
     AssemblyRecord, ClientRecord, GroupHead, GroupRecord, OutboxRecord, PendingKickRecord,
     SinkLaneRecord, group_record, meta_record,

@@ -1,8 +1,8 @@
 //! Prepares the state of a session group for a new cluster, after the old cluster has lost its majority. Pure.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::INDEX_STEP;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::INDEX_STEP;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{SetLane, ShareLane, Wants};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::SessionsResponse;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -8,8 +8,8 @@
 //! DISCONNECT, so a will that fires on a takeover waits for the previous owner's report.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Open, OutboxMessage, ReturnedMessages, TakeOutbox};
 
 use super::clients::Client;

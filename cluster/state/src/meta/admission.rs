@@ -1,7 +1,7 @@
 //! Decides which nodes may propose to group 0, join the cluster or leave it. This module changes no state.
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::batch_reply::Result as R;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, Hello, Join, Leaving};

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use flotte_cluster_backup::check;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::{Change, Sink};
+use flotte_cluster_sink_catalog::{Change, Sink};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_cluster_users::check::has_previous_hashes;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::TopicName;

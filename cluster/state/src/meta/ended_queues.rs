@@ -4,9 +4,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{EndedQueueRecord, Wants};
 

@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::Wants;
 use smallvec::SmallVec;
 

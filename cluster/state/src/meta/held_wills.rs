@@ -1,8 +1,8 @@
 //! Decides whether a will that was held back, because its node died or stopped, yields to the retained message of its topic. Such
 //! a will is published, but not retained.
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 
 use super::state::MetaState;

@@ -1,7 +1,7 @@
 //! Applies the commands that restore the retained messages and the sinks of a backup.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::restore::Command;
 use flotte_proto::{BackupMessage, Restore, RestoreReply, RestoreStep, RetainedMessage};
 

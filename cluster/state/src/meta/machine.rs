@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::machine::{Fatal, FrozenState, Machine, RestoreError};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::machine::{Fatal, FrozenState, Machine, RestoreError};
 use flotte_cluster_users::Changed;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};

@@ -1,8 +1,8 @@
 //! Applies joins and removals of members.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Forget, Join, Leaving, Limits, Member, RefusedReply, SetUnfitGroups};
 use prost::Message;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 
 use super::filter_routes::NodeRoute;
 

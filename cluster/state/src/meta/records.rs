@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use std::iter;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::machine::FrozenState;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::machine::FrozenState;
 use flotte_cluster_users::Users;
 use flotte_mqtt::topic::NameTree;
 use flotte_proto::{AssemblyRecord, DigestPart, MetaHead, MetaRecord, RetainedRecord, meta_record};

@@ -1,7 +1,7 @@
 //! Turns the state of a cluster that has lost its majority into the state of a new cluster with one member. Pure.
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::lanes::Lanes;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::lanes::Lanes;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{Member, Wants};
 
@@ -84,8 +84,8 @@ impl MetaMachine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use flotte_cluster_base::id::NodeRef;
-    use flotte_cluster_base::machine::Machine;
+    use flotte_cluster_types::id::NodeRef;
+    use flotte_cluster_types::machine::Machine;
     use flotte_proto::RestoreState;
     use flotte_proto::restore_state::Stage;
 

@@ -1,8 +1,8 @@
 //! The commands that retain messages.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::{Retain, RetainBegin, RetainPart, RetainReply, RetainedMessage, retain_reply};
 use prost::Message;

@@ -2,8 +2,8 @@
 //!
 //! A member that is Down counts, too. Otherwise the others could store so much meanwhile that it cannot start again.
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 
 use super::retained::{Retained, RetainedLimits};

@@ -1,7 +1,7 @@
 //! Applies the commands that set or withdraw routes.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{SetGroupRoute, SetRoute, SetShare};
 

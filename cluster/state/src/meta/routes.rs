@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::lanes::Lanes;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::lanes::Lanes;
 use flotte_mqtt::ByteStr;
 use flotte_mqtt::topic::{FrozenTree, ShareName, SubscriptionFilter, TopicFilter, TopicTree};
 use flotte_proto::{GroupRouteRecord, GroupWants, NodeRouteRecord, RouteRecord, Wants};

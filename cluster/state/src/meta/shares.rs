@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::lanes::Lanes;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::lanes::Lanes;
 use flotte_mqtt::topic::{ShareName, TopicFilter};
 use flotte_proto::{GroupRouteRecord, SetGroupRoute, ShareRecord, Wants};
 use smallvec::SmallVec;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use flotte_cluster_sinks::{Change, Outcome, SinkRecord, Sinks};
+use flotte_cluster_sink_catalog::{Change, Outcome, SinkRecord, Sinks};
 use flotte_proto::{ChangeSink, SinkReply};
 use prost::Message as _;
 use tokio::sync::Notify;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::Sinks;
+use flotte_cluster_sink_catalog::Sinks;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_cluster_users::{Changed, Users};
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::meta_command::Command;

@@ -1,7 +1,7 @@
 //! A founded meta group for tests, also those of other crates.
 
 use bytes::Bytes;
-use flotte_cluster_base::machine::Machine;
+use flotte_cluster_types::machine::Machine;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, ClusterSettings, Found, GroupEntry, Member, MetaCommand};
 use prost::Message;

@@ -1,7 +1,7 @@
 //! Connects the users and roles to the meta group: their limit, and the news of their changes.
 
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_cluster_users::{ChangeUsers, Changed, Directory, Entry, Place, Users};
 use parking_lot::Mutex;
 use prost::Message as _;

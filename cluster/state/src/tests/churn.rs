@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::meta_command::Command as Meta;
 use flotte_proto::session_command::Command as Session;

@@ -4,9 +4,9 @@ mod churn;
 mod old_logs;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::machine::Machine;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::machine::Machine;
 use flotte_proto::{Batch, EntryReply, GroupEntry, MetaRecord};
 use prost::Message;
 use rand::rngs::StdRng;

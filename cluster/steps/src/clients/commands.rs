@@ -1,9 +1,9 @@
 //! Builds the commands for a client's routes, large messages and disconnect.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::{NodeWants, Routes, ShareMembers};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{BacklogSum, Largest, QueueSizes};
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{GiveWay, Measure};
 
 use super::backlogs::Limits;

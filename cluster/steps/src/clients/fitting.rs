@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::{BacklogSum, Usage};
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{GroupSize, Member};
 
 use super::backlogs::Limits;

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_state::group::Ended;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::{Kick, Lease, RenewRequest};
 
 const RETRY: Duration = Duration::from_millis(100);

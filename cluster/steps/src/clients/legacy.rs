@@ -1,7 +1,7 @@
 //! Fits the commands of a client to the feature level. An older replica ignores the fields that it does not know, so its state would
 //! differ from that of the others.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Close, JoinShare, Open, ShareStrategy};
 
 pub(super) fn fit_open(open: &mut Open, level: FeatureLevel) {

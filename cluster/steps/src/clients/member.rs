@@ -1,9 +1,9 @@
 //! What the node of a member of a shared subscription tells the group that keeps the queue, and what it may read.
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{GroupState, PageSize, QueuedCopy};
 use flotte_cluster_state::meta::Routes;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::meta_command::Command;

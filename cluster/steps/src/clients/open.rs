@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{Kick, Open, OpenReply, Owner, StorageLimit};
 

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{OutboxEntry, UNHEARD_MS};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{OutboxKey, ReturnedMessages, TakeOutbox};
 
 use super::kicks::Answer;

@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{Measure, NodeSize};
 
 use super::fitting::SMALL_BYTES;

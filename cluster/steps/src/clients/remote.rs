@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::group::{QueuedCopy, Stored};
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{ReadCopy, SessionsResponse, UpdatesAsked};
 
 use super::payloads::Payloads;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::BacklogSum;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{PackRule, SpillRule};
 
 use super::backlogs::Limits;

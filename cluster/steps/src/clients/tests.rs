@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 use flotte_proto::{Kick, Lease, OutboxMessage, RenewRequest, ReturnedMessage, ReturnedMessages};
 
 use super::kicks::{self, Answer, Kicks};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{LaneSize, QueueSizes};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{GiveWay, LaneBound};
 
 /// The queues with lanes, as one node sees them.

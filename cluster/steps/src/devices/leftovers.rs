@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::meta::{MetaState, Retained};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{Adopt, RetainedRecord, TakenAsked};
 
 use super::{Found, Page};

@@ -2,8 +2,8 @@
 //! order of their topics. So the place of a reader is one topic, however many groups it reads.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::meta::{Retained, RetainedSet};
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::{TopicFilter, level_order};
 use flotte_proto::{ReadRetained, RetainedAnswer, RetainedRecord};
 

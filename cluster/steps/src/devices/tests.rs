@@ -1,7 +1,7 @@
 //! Tests of what spans several groups.
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::meta::{Retained, RetainedSet, a_founded_machine};
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::{DeviceTopics, TopicFilter};
 use flotte_proto::{BranchesAsked, Member, RetainedMessage, RetainedUsage};
 

@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::{MetaState, ReplicaSet};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::RetainedUsage;
 
 use crate::clients::outgrown::{has_less_memory, is_larger};

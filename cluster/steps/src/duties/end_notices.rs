@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_state::group::{Ended, GroupState, PendingKicks};
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::session_command::Command;
 use flotte_proto::{HomeGone, Notified};
 

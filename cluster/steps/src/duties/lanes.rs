@@ -2,9 +2,9 @@
 //! they can be stale. So it asks the home group of each such lane, and commits the answer.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupState, Growing, parse_filter};
 use flotte_cluster_state::meta::{MetaState, Routes};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{AddLanes, SetLane, session_command};
 
@@ -86,8 +86,8 @@ pub fn stale_routes(group: GroupId, state: &GroupState, routes: &Routes) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use flotte_cluster_base::lanes::Lanes;
     use flotte_cluster_state::meta::QueueRoute;
+    use flotte_cluster_types::lanes::Lanes;
     use flotte_proto::{JoinShareReply, Wants};
 
     use super::*;

@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use end_notices::{EndNotices, homes_gone};
 use expiry::ExpirySweep;
-use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_state::group::{Applied, Ended, GroupState, OrphanSearch, OutboxEntry};
 use flotte_cluster_state::meta::{DeviceGroups, Routes};
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::session_command::Command;
 use flotte_proto::{OutboxKey, SetGroupRoute};
 use outbox::OutboxPublisher;

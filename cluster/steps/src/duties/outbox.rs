@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Outbox, OutboxEntry};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::OutboxKey;
 
 /// The maximum number of messages in flight.

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::PresenceEvents;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{OutboxKey, PresenceDone, PresenceEvent};
 
 /// This bit in the group of an [`OutboxKey`] marks presence events. Shared queues use bits 30 and 31.

@@ -5,9 +5,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupState, Unwanted, parse_filter};
 use flotte_cluster_state::meta::{DeviceGroups, Routes};
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::TopicFilter;
 use flotte_proto::{SetGroupRoute, Wants};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Absent, GroupState, Sessions, Shares, parse_filter};
 use flotte_cluster_state::meta::Routes;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Enqueue, EnqueueReply, GroupWants, Moved, MovedCopy, Wants};
 

@@ -1,8 +1,8 @@
 //! Step tests of the leader duties: pass in events, then check the orders.
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{Effects, parse_filter};
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     Batch, Close, Enqueue, GroupEntry, JoinShare, Open, OutboxDone, OutboxMessage, Publication,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use flotte_cluster_base::clock::boot_ns;
+use flotte_cluster_process::clock::boot_ns;
 
 /// Converts the remaining lifetime of a message to its end, in ms of [`boot_ns`]. An expired message gets 0, because the time that
 /// the caller compares it with may be from just before this call. Other nodes send 1 for an expired message.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 
 /// The peers that each node reports as unreachable.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Decides which groups take no new data, from the full disks that a lease names. Pure.
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId};
 
 /// The groups that can commit only by writing to a full disk. `voters` are those of the meta group.
 pub fn full_groups(meta: &MetaState, voters: &[NodeId], full: &[u64]) -> Vec<GroupId> {

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::renew_response::Result as Response;
 use flotte_proto::{Down, LaggingReplica, Lease, RenewRequest, RenewResponse};
 

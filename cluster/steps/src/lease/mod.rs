@@ -11,7 +11,7 @@ mod stalls;
 mod table;
 
 pub use clock::{Lease, expires_at_ms};
-pub use flotte_cluster_base::clock::boot_ns;
+pub use flotte_cluster_process::clock::boot_ns;
 pub use full_disks::full_groups;
 pub use leader::LeaseLeader;
 pub use renewer::{Renewed, Renewer};

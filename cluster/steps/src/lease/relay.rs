@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{Kick, RenewRequest};
 
 /// The maximum number of pending kicks per node.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::renew_response::Result as Response;
 use flotte_proto::{Lease, RenewRequest, RenewResponse};
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::Sighting;
 
 /// One node's knowledge. An index may be too low, but never too high, so the highest report is the best.

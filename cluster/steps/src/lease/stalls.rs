@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::LaggingReplica;
 
 /// A follower is stalled while it lacks an entry that was committed this long ago.

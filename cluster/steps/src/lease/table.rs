@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_types::id::{NodeId, NodeRef};
 
 use super::cuts::Cuts;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::{Forward, LinkFrame, LinkReply};
 use tracing::warn;
 

@@ -327,7 +327,7 @@ pub(super) fn size(message: &Forward) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use flotte_cluster_base::id::{NodeId, NodeRef};
+    use flotte_cluster_types::id::{NodeId, NodeRef};
 
     use super::super::core::{Forwarded, LinkLimits, Pushed, Sender, SizeClass};
     use super::super::parts::PartError;

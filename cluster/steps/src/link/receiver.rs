@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::{Forward, Part, Taken};
 
 use super::parts::{PartError, Parts};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{NodeId, NodeRef};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{NodeId, NodeRef};
 
 /// The links of one incarnation. The caller must end every link that a method hands back.
 pub struct LinkTable<L>(BTreeMap<NodeId, (NodeRef, L)>);

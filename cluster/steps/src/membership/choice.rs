@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::NodeId;
 use flotte_cluster_state::meta::Layout;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::Member;
 
 /// Why a node is a candidate, from the best reason to the worst.

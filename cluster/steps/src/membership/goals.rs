@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::{MetaState, ReplicaSet, can_take_group};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::Member;
 
 use super::choice::{has_majority, is_up};

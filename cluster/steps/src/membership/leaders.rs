@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::Member;
 
 use super::placement::score;

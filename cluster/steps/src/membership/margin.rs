@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::Member;
 
 use super::Planner;

@@ -1,6 +1,6 @@
 //! Places session groups on nodes by rendezvous hashing. Every node and every version computes the same result. Pure.
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_types::id::{GroupId, NodeId};
 
 /// The `count` nodes with the highest score for a group, sorted by id.
 pub fn place(group: GroupId, nodes: &[NodeId], count: u32) -> Vec<NodeId> {

@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::{Layout, ReplicaSet, can_take, can_take_group};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::Member;
 
 use super::choice::{Choice, Claim, has_majority, has_space, is_up};

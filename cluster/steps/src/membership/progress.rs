@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::{Layout, MetaState, ReplicaSet};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::replica::GroupStatus;
 
 use super::choice::has_majority;
 use super::{Planner, Voting, next_move};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::replica::{GroupStatus, Joint};
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::replica::{GroupStatus, Joint};
 use flotte_proto::Member;
 
 /// The members of a group as its leader knows them.

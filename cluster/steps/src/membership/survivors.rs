@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::replica::LogPosition;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::replica::LogPosition;
 
 /// A replica that lacks more entries than this counts as stale. Replicas of running nodes differ by far fewer.
 const STALE_ENTRIES: u64 = 1_000;

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
 use flotte_cluster_state::ledger::{BatchStream, WINDOW};
 use flotte_cluster_state::meta::OLDER_COPY;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{Batch, BatchReply, batch_reply};
 
 use super::Reply;
@@ -319,8 +319,8 @@ fn batch<T>(node: NodeRef, stream: BatchStream, flight: &Flight<T>) -> Batch {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use flotte_cluster_base::id::NodeId;
     use flotte_cluster_state::ledger::{Admission, Ledger};
+    use flotte_cluster_types::id::NodeId;
     use flotte_proto::Replies;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::waiters::Waiters;
+use flotte_cluster_process::waiters::Waiters;
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -234,8 +234,8 @@ fn has_capacity(core: &Core<Ticket>) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use flotte_cluster_base::id::{NodeId, NodeRef};
     use flotte_cluster_state::ledger::BatchStream;
+    use flotte_cluster_types::id::{NodeId, NodeRef};
 
     use super::*;
 

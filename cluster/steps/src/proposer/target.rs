@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::propose_response::Result as Response;
 use flotte_proto::{BatchReply, ProposeResponse};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 
 use super::broker::jobs::client::{CLIENTS, Client};
 use super::world::net::MS;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::machine::Machine;
 use flotte_cluster_state::group::{GroupMachine, device_version, is_device_version};
 use flotte_cluster_state::meta::MetaMachine;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::machine::Machine;
 use flotte_mqtt::topic::TopicFilter;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command as Meta;

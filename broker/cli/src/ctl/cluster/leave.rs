@@ -6,7 +6,7 @@ use flotte_api::Exit;
 use flotte_api::operations::Leave;
 use flotte_api::output::note;
 use flotte_api::status::{Node, Status};
-use flotte_cluster_base::problem::Kind;
+use flotte_cluster_types::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::ctl::costs::{self, Consent};

@@ -8,7 +8,7 @@ use flotte_api::Exit;
 use flotte_api::output::note;
 use flotte_api::recovery::{Group, Plan, Recover};
 use flotte_api::status::Status;
-use flotte_cluster_base::problem::Kind;
+use flotte_cluster_types::problem::Kind;
 use serde_json::{Value, json};
 
 use crate::ctl::http::{Api, CtlError};

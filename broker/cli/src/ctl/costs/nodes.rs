@@ -2,7 +2,7 @@
 
 use flotte_api::operations::{Drain, Reshape, Shape};
 use flotte_api::status::{Node, Status};
-use flotte_cluster_base::problem::Kind;
+use flotte_cluster_types::problem::Kind;
 
 use super::{Costs, counted, data, unknown};
 use crate::ctl::http::Api;

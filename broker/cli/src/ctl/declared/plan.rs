@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use flotte_api::sinks::{HttpTarget, SinkSettings};
-use flotte_cluster_sinks::SINKS_MAX;
+use flotte_cluster_sink_catalog::SINKS_MAX;
 use flotte_cluster_users::check::ROLES_MAX;
 use flotte_text::visible::Visible;
 use serde::Serialize;

@@ -7,7 +7,7 @@ use flotte_api::output::note;
 use flotte_api::sinks::{Sink, SinkState};
 use flotte_api::status::Status;
 use flotte_auth::acl::unfit_name;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_cluster_users::check::{BATCH_USERS_MAX, has_connect_rule};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_proto::{Measure, QueueLimits};
 
 use super::Sessions;

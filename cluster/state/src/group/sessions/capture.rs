@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{io, iter};
 
 use bytes::Bytes;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_proto::backup_record::Record;
 use flotte_proto::{
     BackupCopy, BackupJob, BackupQueueSize, BackupQueued, BackupSession, BackupShare,

@@ -5,10 +5,10 @@ use std::cell::LazyCell;
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::step_over;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_process::task::step_over;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{GiveWay, Measure, Overflow, QueueLimits, StopRecord};
 
 use super::queue::{Queue, is_broadcast};

@@ -1,7 +1,7 @@
 //! Counts the message copies of durable sessions: accepted = delivered + queued + expired + dropped. The counters are replicated.
 //! Only the group's leader reports them, so each copy counts once in the cluster.
 
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
 use flotte_proto::{CountsRecord, DroppedRecord, Fate, QueueLimits};
 
 use super::Session;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::task::step_over;
+use flotte_cluster_process::task::step_over;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     DeviceOwner, JobSource, Overflow, Publication, QueueLimits, ReplayStep, Replayed,
 };

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     BackupCopy, BackupMessage, BackupQueued, BackupSession, BackupSubscription, JobSource,
     Overflow, Publication, QueueLimits, RestoreReply, Subscription,

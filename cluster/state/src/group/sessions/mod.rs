@@ -41,7 +41,7 @@ pub use counts::{Counts, Sums};
 pub use enqueuing::{Enqueued, To};
 pub use filters::Wanted;
 use filters::{Filters, Subscriber};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter};
 use flotte_proto::{QueueLimits, QueueSummary, SettledRun, StopRecord, Subscription};
 pub use message::Stored;

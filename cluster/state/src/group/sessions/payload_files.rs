@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotte_cluster_base::dirs;
-use flotte_cluster_base::fatal::{FatalError, FatalSignal};
+use flotte_cluster_process::dirs;
+use flotte_cluster_process::fatal::{FatalError, FatalSignal};
 use tracing::warn;
 
 /// A file takes half of what the queues hold when it is made, within these bounds. Smaller files free disk space sooner; larger

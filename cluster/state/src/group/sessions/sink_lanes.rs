@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{AdvanceLane, Fate, Overflow, Publication, QueueLimits, SinkCopies};
 
 use super::ceiling::Ceiling;

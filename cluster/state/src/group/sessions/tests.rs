@@ -1,7 +1,7 @@
 //! Step-by-step tests of durable sessions.
 
 use bytes::Bytes;
-use flotte_cluster_base::fatal::FatalSignal;
+use flotte_cluster_process::fatal::FatalSignal;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_proto::{Fate, Overflow, Publication, Wants};
 use proptest::prelude::*;

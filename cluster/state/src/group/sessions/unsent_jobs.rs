@@ -8,7 +8,7 @@
 //! only when its list is empty.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{Enqueue, Fate, JobSource, MovedCopy, OutboxKey, Publication, SettledRun};
 
 use super::counts::Dropped;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 use flotte_mqtt::topic::level_order;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{Adopt, AdoptionRecord, RetainReply, RetainedRecord};

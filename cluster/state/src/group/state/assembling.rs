@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{NodeId, NodeRef};
+use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_proto::message_part_reply::Result as Answer;
 use flotte_proto::{Assembled, MessagePart, MessagePartReply};
 

@@ -1,8 +1,8 @@
 //! Applies the end of a connection: its node reports it or is gone, or an operator purges the client.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Close, Offline, OutboxMessage, Purge};
 
 use super::presence::{NEVER_ACCEPTED, NODE_DOWN, PURGED};

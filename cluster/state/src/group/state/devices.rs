@@ -1,7 +1,7 @@
 //! The retained messages of the device topics whose owners belong to this group.
 
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{

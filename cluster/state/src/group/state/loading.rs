@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::restore::Command;
 use flotte_proto::{BackupQueued, BackupSession, QueueLimits, Restore, RestoreReply, RestoreStep};
 

@@ -30,8 +30,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use devices::{device_version, device_will_yields, index_of_version, is_device_version};
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{Batch, BatchReply, EntryReply, Owner, PurgeReply, Replies, batch_reply};
 pub use orphans::OrphanSearch;

@@ -1,7 +1,7 @@
 //! Applies the Open of a CONNECT: sets the client's new owner, and handles the previous connection, session and will.
 
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Limits, Open, OpenReply, StorageLimit};
 
 use super::{Effects, GroupState, end_due, owner};

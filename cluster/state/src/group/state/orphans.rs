@@ -1,7 +1,7 @@
 //! Clients whose node is gone.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::session_command::Command;
 
 use super::GroupState;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_chunks::ChunkStore;
+use flotte_cluster_types::id::GroupId;
 
 use super::{Effects, GroupState};
 use crate::group::sessions::{Round, Updates};

@@ -2,7 +2,7 @@
 //! client alternate.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{BeginPresence, PresenceEvent};
 
 use super::{Effects, GroupState};

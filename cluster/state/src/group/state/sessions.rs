@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::task::step_over;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_process::task::step_over;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::{
     Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Publication, QueueRule,
     RefusePublish, RefusePublishReply, Release, ReleaseReply, ReplayStep, Settle, SettleReply,

@@ -1,8 +1,8 @@
 //! Applies the commands that members, their nodes and publishers send for the group's shared subscriptions.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     AddLanes, AddLanesReply, AskKey, AskKeyReply, EnqueueReply, JoinShare, JoinShareReply,
     LeaveShare, Moved, OutboxKey, Publication, SetLane, SetLaneReply, SettledSession,

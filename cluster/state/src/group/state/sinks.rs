@@ -1,7 +1,7 @@
 //! Applies the commands for the lanes of sinks. Any of them creates a missing lane, so no message can come too early.
 
 use bytes::Bytes;
-use flotte_cluster_sinks::{LaneId, PREFIX};
+use flotte_cluster_sink_catalog::{LaneId, PREFIX};
 use flotte_proto::{AdvanceLane, BackupSession, EnqueueReply, Publication, Purge, SinkCopies};
 use smallvec::SmallVec;
 

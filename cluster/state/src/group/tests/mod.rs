@@ -11,8 +11,8 @@ mod users;
 mod will_changes;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
     Batch, BatchReply, Close, End, EntryReply, FireWill, GroupEntry, GroupRecord, HomeGone,

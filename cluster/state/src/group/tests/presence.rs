@@ -1,6 +1,6 @@
 //! The presence events of a client.
 
-use flotte_cluster_base::replica::INDEX_STEP;
+use flotte_cluster_types::replica::INDEX_STEP;
 use flotte_proto::{BeginPresence, PresenceDone, PresenceEvent, Purge};
 use proptest::prelude::*;
 

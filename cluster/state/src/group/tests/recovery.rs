@@ -4,7 +4,7 @@ use flotte_proto::{QueueLimits, StorePublish, StorePublishReply};
 
 use super::*;
 
-const START: u64 = flotte_cluster_base::replica::INDEX_STEP;
+const START: u64 = flotte_cluster_types::replica::INDEX_STEP;
 
 impl Rig {
     pub(super) fn recover(&mut self) {

@@ -18,8 +18,8 @@ mod leftovers;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::topic::{DevicePattern, DeviceTopics, TopicFilter};
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::{

@@ -1,8 +1,8 @@
 //! Applies changes of the cluster's shape, and refuses those and leaves that would cost a majority or the safety of zones.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Leaving, Reshape};
 
 use super::{Layout, can_take};

@@ -1,6 +1,6 @@
 //! Applies the moves in logs below feature level 9.
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::Place;
 
 use super::{MetaState, ids};

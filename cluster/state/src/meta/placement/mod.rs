@@ -12,8 +12,8 @@ mod guards;
 mod layout;
 mod legacy;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Member, Place, Placement, Settled};
 
 use super::state::MetaState;

@@ -1,6 +1,6 @@
 //! Tests of the steps that add a pattern of device topics.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::{ChangeDeviceTopics, Origin};
 use retain_reply::Result::{Moved, Overtaken, Stored};

@@ -1,7 +1,7 @@
 //! Tests of the routes of shared queues that have ended.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{SetGroupRoute, Wants};
 
 use super::*;

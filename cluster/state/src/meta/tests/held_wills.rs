@@ -1,6 +1,6 @@
 //! Tests of wills that were held back, and of the index at which an incarnation ends.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use retain_reply::Result::{Overtaken, Stored};
 
 use super::*;

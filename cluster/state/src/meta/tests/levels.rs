@@ -1,6 +1,6 @@
 //! Tests of mixed versions: the cluster uses the level that all nodes support, and rejects nodes below that level.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 
 use super::*;
 

@@ -8,7 +8,7 @@ mod members;
 mod retained_budget;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 use flotte_mqtt::topic::{TopicFilter, TopicName};
 use flotte_proto::meta_command::Command;
 use flotte_proto::{

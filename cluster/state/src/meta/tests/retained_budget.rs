@@ -1,7 +1,7 @@
 //! Tests of the memory that retained messages may take.
 
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::machine::Machine;
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::machine::Machine;
 use flotte_proto::SetRetainedBudget;
 use retain_reply::Result::{Deleted, Quota, Stored};
 

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::grant::Grant;
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::grant::Grant;
+use flotte_cluster_types::id::NodeId;
 use flotte_proto::probe_request::Ask;
 
 /// Another node's answer to a probe.

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use flotte_cluster_base::id::NodeId;
+use flotte_cluster_types::id::NodeId;
 
 use super::{Bootstrap, Grant, Probed, Step};
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
-use flotte_cluster_base::replica::GroupStatus;
 use flotte_cluster_state::meta::{Effects, MetaState, ReplicaSet};
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{
     Batch, ClusterSettings, Down, EntryReply, Forget, Found, GroupEntry, Join, Leaving, Member,

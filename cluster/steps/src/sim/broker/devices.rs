@@ -1,9 +1,9 @@
 //! The stand-in's device topics. In some seeds the topics below `t` belong to owners, from the start or later, so their session groups retain them.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::device_version;
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::change_device_topics::Step;
 use flotte_proto::meta_command::Command as Meta;
 use flotte_proto::session_command::Command;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{PageSize, QueueWatcher, QueuedCopy};
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::session_command::Command as Session;
 use flotte_proto::{
     Enqueue, Fate, OutboxKey, Overflow, Publication, QueueLimits, SettleReply, SettledSession,

@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Close, Open, OpenReply, OutboxMessage};
 
 use super::durable::{DurableConn, limits};

@@ -1,7 +1,7 @@
 //! The stand-in's handling of publishes and retained messages.
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::OutboxEntry;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command as Meta;
 use flotte_proto::{

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::meta::NodeWants;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{Close, Kick, OpenReply};
 
 use super::durable::DurableConn;

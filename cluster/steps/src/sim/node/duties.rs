@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::meta_command;
 
 use super::process::{Process, Then, ignore, ms};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::envelope::Body;
 use flotte_proto::{AppliedRequest, AppliedResponse, Kick, KickRequest, Up, meta_command};
 

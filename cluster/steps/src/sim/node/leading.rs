@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::replica::ProposeError;
 use flotte_cluster_state::leader::{Draft, Screening, not_leader, responses};
 use flotte_cluster_state::state_time::LeaderClock;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::replica::ProposeError;
 use flotte_proto::envelope::Body;
 use flotte_proto::{Batch, PackRule, ProposeRequest, SpillRule};
 

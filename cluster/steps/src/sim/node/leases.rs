@@ -1,6 +1,6 @@
 //! Interprets the steps of both sides of the lease.
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::envelope::Body;
 use flotte_proto::{RenewResponse, meta_command};
 

@@ -3,7 +3,7 @@
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
 
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{Forward, LinkFrame, LinkReply};
 
 use super::incarnation::Incarnation;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::envelope::Body;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::outbox_keys::OutboxKeys;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::{
     AppliedResponse, KickRequest, KickResponse, ReadIndexResponse, read_index_response,

@@ -1,8 +1,8 @@
 //! Interprets the steps of the proposers, and reports each command and each reply to the oracle.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::envelope::Body;
 use flotte_proto::session_command::Command;
 use flotte_proto::{ProposeRequest, meta_command};

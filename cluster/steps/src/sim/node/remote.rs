@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId};
 use flotte_cluster_state::group::{GroupState, PageSize, QueuedCopy, RemotePolls};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::envelope::Body;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{CopiesAsked, OpenReply, SessionsRequest, SessionsResponse};

@@ -1,11 +1,11 @@
 //! The replicas of a simulated node. They apply the modelled logs to the state machines of the product, and take snapshots.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{Applied, Effects as GroupEffects, GroupState, Restoring};
 use flotte_cluster_state::meta::{Effects as MetaEffects, MetaState};
 use flotte_cluster_state::snapshot::{read_records, write_records};
 use flotte_cluster_state::state_time::StateTime;
+use flotte_cluster_types::id::GroupId;
 
 use super::process::Process;
 use super::remote::Polls;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::state_time::Stamp;
 use flotte_cluster_state::state_time::sync::{CALL_TIMEOUT, Event, Order, TimeSync};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::TimeRequest;
 use flotte_proto::envelope::Body;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_types::id::{GroupId, NodeId};
 
 use super::process::{Process, ms};
 use crate::membership::{Goal, Next, next_step};
@@ -117,7 +117,7 @@ impl Process {
                 ctx.change_learners(group, self.idx, term, replicas);
             }
             Next::Vote(to) => {
-                let is_last = |joint: &flotte_cluster_base::replica::Joint| {
+                let is_last = |joint: &flotte_cluster_types::replica::Joint| {
                     joint.old == to || joint.new == to
                 };
                 match voters.joint {

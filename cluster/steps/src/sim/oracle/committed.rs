@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::{Client, Effects};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta;
+use flotte_cluster_types::id::{GroupId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command as Session;
 use flotte_proto::{
     Batch, BatchReply, EntryReply, GroupEntry, OpenReply, SessionCommand, batch_reply,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_types::id::{GroupId, NodeId};
 
 use super::Oracle;
 use crate::sim::node::process::Process;

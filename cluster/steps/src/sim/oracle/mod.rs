@@ -11,10 +11,10 @@ mod wills;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_state::group::GroupState;
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_state::meta::MetaState;
+use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 
 use self::durable::{DurableSession, Owed};
 use self::wills::WillState;

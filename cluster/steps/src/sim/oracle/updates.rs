@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{GroupState, PageSize};
+use flotte_cluster_types::id::GroupId;
 
 use super::Oracle;
 use crate::sim::world::topics::client_id;

@@ -1,7 +1,7 @@
 //! Injects faults, and generates the actions of the clients.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 
 use super::ctx::{Conn, Ctx, Event, Msg, Undo, id_of};
 use super::message::{Action, Input};

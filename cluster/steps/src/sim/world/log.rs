@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeId;
-use flotte_cluster_base::replica::Joint;
+use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::replica::Joint;
 
 use super::ctx::id_of;
 

@@ -1,6 +1,6 @@
 //! The messages between simulated nodes, and the inputs of one node.
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
+use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::envelope::Body;
 use flotte_proto::{LinkFrame, LinkReply};
 

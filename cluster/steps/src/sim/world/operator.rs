@@ -1,8 +1,8 @@
 //! An operator who changes the members, one change at a time, and waits no longer than the documentation asks for.
 //! Also injects the faults that depend on the membership: restarts inside moves, and a port that nobody can call.
 
-use flotte_cluster_base::id::{GroupId, NodeRef};
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::{GroupId, NodeRef};
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::ClusterSettings;
 
 use super::ctx::{Ctx, Event, Machine, id_of};

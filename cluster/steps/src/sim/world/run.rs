@@ -1,7 +1,7 @@
 //! The event loop of a simulation. It runs the oracle's checks after each event.
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::meta_command::Command;
 use flotte_proto::{Batch, ClusterSettings, Found, GroupEntry, Member, Placement};
 use prost::Message as _;

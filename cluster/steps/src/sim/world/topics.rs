@@ -1,7 +1,7 @@
 //! The few topics and filters of a simulation, and how clients are named.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicFilter, TopicName};
 
 pub const TOPICS: [&str; 4] = ["t/0", "t/1", "t/2", "w"];

@@ -1,7 +1,7 @@
 //! What happens to a cluster with three zones: a zone is lost or cut off, a node dies for good, and the operator changes the shape.
 
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::meta::ReplicaSet;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Member, Reshape};
 
 use super::ctx::{Ctx, id_of};

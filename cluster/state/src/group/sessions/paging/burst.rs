@@ -2,8 +2,8 @@
 
 use std::io;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::task::long_step;
+use flotte_cluster_process::task::long_step;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{GiveWay, Measure};
 
 use crate::group::sessions::{Sessions, Updates};

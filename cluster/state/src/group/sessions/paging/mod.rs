@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use burst::Burst;
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_chunks::ChunkStore;
-use flotte_cluster_sinks::LaneId;
+use flotte_cluster_sink_catalog::LaneId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{DropExpired, Overflow, SpillRule};
 use lending::Loans;
 pub use round::Round;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::io;
 use std::sync::Arc;
 
-use flotte_cluster_base::task::step_over;
+use flotte_cluster_process::task::step_over;
 use flotte_proto::{ChunkCopy, ChunkPlace, ChunkSummary, PackRule};
 use twox_hash::XxHash3_64;
 

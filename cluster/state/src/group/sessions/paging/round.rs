@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_chunks::{ChunkFile, ChunkStore};
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{ChunkCopy, SpillRule};
 
 use super::QueueName;

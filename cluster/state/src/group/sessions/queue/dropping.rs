@@ -1,6 +1,6 @@
 //! Which copies a queue takes and drops, by its limits and by their expiry.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Fate, Measure, Overflow, QueueLimits};
 
 use super::offered::Position;

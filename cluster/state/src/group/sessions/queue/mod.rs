@@ -25,7 +25,7 @@ pub(super) use chunk::{Chunk, LiveBytes, Packed};
 use cold::Cold;
 pub(super) use cold::Segment;
 pub(super) use eviction::Stretch;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Fate, Measure, QueueLimits};
 pub use listing::Listing;
 pub(super) use loads::Room;

@@ -1,7 +1,7 @@
 //! The strategies that bind a message to one member of a shared subscription. With `WaitByTopic` and `WaitSticky`, a message waits
 //! until that member has capacity, and the messages for other members pass it. See `stalls` for a member that has none for long.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Fate, Overflow, QueueLimits, ShareStrategy, SpillRule};
 
 use super::super::counts::Counts;

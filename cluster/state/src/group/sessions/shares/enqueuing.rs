@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Fate, Overflow, Publication, QueueLimits};
 
 use super::super::counts::Dropped;

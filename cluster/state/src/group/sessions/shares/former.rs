@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::{Fate, LeaveShare, SettledRun};
 
 use super::super::counts::Counts;

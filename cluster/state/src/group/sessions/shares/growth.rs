@@ -7,7 +7,7 @@
 //! From the cut on, the home group sends the publishers of other lanes away. Its jobs from before the cut are *old*. A member is
 //! *cleared* when no old job can come to it any more, so the jobs of a lane do not pass earlier ones of their publishers.
 
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::add_lanes_reply::Result as Added;
 use flotte_proto::{AddLanes, LaneGate, LaneGrowth, LaneWish, ShareLane, ShareStrategy};
 

@@ -1,7 +1,7 @@
 //! What the group's leader needs to move QoS 2 messages into the sessions of members, and the outcomes that it reports.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
+use flotte_cluster_types::id::GroupId;
 use flotte_proto::{Addressee, Enqueue, JobSource, MovedCopy, OutboxKey, Publication};
 
 use super::{Apply, MOVES, Shares};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;

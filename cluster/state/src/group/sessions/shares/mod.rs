@@ -41,8 +41,8 @@ use std::sync::Arc;
 pub use affinity::slot_of_publisher;
 use bytes::Bytes;
 use credit::Credit;
-use flotte_cluster_base::id::NodeRef;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::id::NodeRef;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LaneWish, LeaveShare, OutboxKey,
     Publication, SettledSession, ShareLane, ShareStrategy, SpillRule, StopRecord, Wants,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::NodeRef;
+use flotte_cluster_types::id::NodeRef;
 use flotte_proto::given_record::State;
 use flotte_proto::{
     FormerMemberRecord, GivenRecord, IntakeReport, JoinShare, LeftOpenRecord, MemberRecord,

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::QoS;
 use flotte_proto::{
     Fate, LaneGrowth, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,

@@ -2,7 +2,7 @@
 //! idle: after ten seconds without progress, or at once if the queue is half full and the idle member may take its messages. The member
 //! keeps the messages that it has.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::ShareStrategy;
 
 use super::member::Member;

@@ -3,7 +3,7 @@
 //! 1. While some node still sends messages without a slot, all messages behind such a backlog go by topic.
 //! 2. The first message with a slot then waits until all earlier ones are settled, or until the members settle nothing for a while.
 
-use flotte_cluster_base::level::FeatureLevel;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{Publication, ShareStrategy};
 
 use super::share::{Share, ShareContext};

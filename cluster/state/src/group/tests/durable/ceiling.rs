@@ -1,6 +1,6 @@
 //! Tests of the rules for queues, and of queues that give way.
 
-use flotte_cluster_base::machine::FrozenState;
+use flotte_cluster_types::machine::FrozenState;
 use flotte_proto::{ApplyQueueRules, GiveWay, JoinShare, LeaveShare, Measure, QueueRule};
 
 use super::*;

@@ -418,7 +418,7 @@ fn a_hung_member_pulls_no_backlog_into_memory_and_loses_its_topics() {
 fn a_sink_claims_its_way_through_the_chunks() {
     let (mut rig, lane) = (
         spilling(),
-        flotte_cluster_sinks::PREFIX.to_owned() + "db/0000000000000001/0",
+        flotte_cluster_sink_catalog::PREFIX.to_owned() + "db/0000000000000001/0",
     );
     for number in 0..100 {
         let copies = SinkCopies {

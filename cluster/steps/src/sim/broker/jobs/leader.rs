@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
 use flotte_cluster_state::group::Unwanted;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
 use flotte_proto::session_command::Command;
 use flotte_proto::{AddLanes, AskLane, EnqueueReply, Moved, SetLane, SetLaneReply, meta_command};
 

@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use flotte_cluster_base::id::GroupId;
-use flotte_cluster_base::lanes::Lanes;
-use flotte_cluster_base::level::FeatureLevel;
 use flotte_cluster_state::group::Shares;
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::lanes::Lanes;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::{IdBlock, InflightGuard, SharedCopy};
 use flotte_mqtt::topic::SubscriptionFilter;

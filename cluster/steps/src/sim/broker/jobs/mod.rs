@@ -11,9 +11,9 @@ mod session;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::GroupState;
 use flotte_cluster_state::meta::QueueRoute;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::SubscriptionFilter;
 use flotte_mqtt::{PacketId, QoS};
 use flotte_proto::{QueueLimits, ShareStrategy};

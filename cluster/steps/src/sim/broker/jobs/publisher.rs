@@ -1,8 +1,8 @@
 //! A node's handling of published jobs. A QoS 2 job is committed to the outbox with its packet id before it is routed.
 
 use bytes::Bytes;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::meta::QueueRoute;
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Begin, Ticket};
 use flotte_mqtt::{PacketId, QoS};

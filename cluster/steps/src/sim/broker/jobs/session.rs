@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use flotte_cluster_base::id::GroupId;
 use flotte_cluster_state::group::{PageSize, QueueWatcher, QueuedCopy};
+use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::Packet as Mqtt;
 use flotte_mqtt::reason::ReasonCode;

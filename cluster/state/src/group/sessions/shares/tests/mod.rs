@@ -4,7 +4,7 @@ mod backlogs;
 mod credit;
 mod former;
 
-use flotte_cluster_base::id::{GroupId, NodeId};
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_proto::{
     Enqueue, Fate, IntakeReport, MovedCopy, Overflow, QueueLimits, SettledRun, ShareStrategy,
 };
