@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotte_cluster_steps::clients::publisher::RetainedInFlight;
 use flotte_mqtt::QoS;
 use tokio::sync::watch;
-
-/// The longest pause between two looks at the routings of a publisher.
-const LOOK_MAX: Duration = Duration::from_millis(64);
+use tokio_util::sync::CancellationToken;
 
 /// The unfinished routings of one incarnation. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -23,7 +22,14 @@ struct Numbers {
     next: u64,
     /// One for each message in flight, so the queues that hold the messages bound it.
     open: BTreeSet<u64>,
-    by_publisher: BTreeMap<(Bytes, u64), QoS>,
+    by_publisher: BTreeMap<(Bytes, u64), Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    qos: QoS,
+    /// Cancelled at the end of the routing. Set only if somebody waits for that.
+    ended: Option<CancellationToken>,
 }
 
 /// One message on its way to the subscribers. Drop it when the message is enqueued everywhere, or given up.
@@ -49,7 +55,7 @@ impl Routings {
             numbers.open.insert(number);
             numbers
                 .by_publisher
-                .insert((publisher.clone(), number), qos);
+                .insert((publisher.clone(), number), Open { qos, ended: None });
             false
         });
         let numbers = self.numbers.clone();
@@ -60,32 +66,36 @@ impl Routings {
         }
     }
 
-    pub fn has_qos0(&self, publisher: &Bytes) -> bool {
+    pub fn in_flight(&self, publisher: &Bytes) -> RetainedInFlight {
         let numbers = self.numbers.borrow();
-        let mut own = numbers
+        let own = (publisher.clone(), 0)..(publisher.clone(), u64::MAX);
+        let each = numbers
             .by_publisher
-            .range((publisher.clone(), 0)..(publisher.clone(), u64::MAX));
-        own.any(|(_, qos)| *qos == QoS::AtMostOnce)
+            .range(own)
+            .map(|(_, open)| match open.qos {
+                QoS::AtMostOnce => RetainedInFlight::Qos0,
+                _ => RetainedInFlight::Acknowledged,
+            });
+        each.max().unwrap_or_default()
     }
 
     /// Resolves when the present routings of a publisher have ended. Returns `None` if it has none.
     pub fn of(&self, publisher: &Bytes) -> Option<impl Future<Output = ()> + use<>> {
         let numbers = self.numbers.clone();
         let own = (publisher.clone(), 0)..(publisher.clone(), numbers.borrow().next);
-        let is_open = move || {
-            numbers
-                .borrow()
-                .by_publisher
-                .range(own.clone())
-                .next()
-                .is_some()
+        numbers.borrow().by_publisher.range(own.clone()).next()?;
+        let watch_last = move || {
+            let mut ended = None;
+            numbers.send_if_modified(|numbers| {
+                let last = numbers.by_publisher.range_mut(own.clone()).next_back();
+                ended = last.map(|(_, open)| open.ended.get_or_insert_default().clone());
+                false
+            });
+            ended
         };
-        // A wake-up at each end would reach the waiters of all publishers.
-        is_open().then_some(async move {
-            let mut pause = Duration::from_millis(1);
-            while is_open() {
-                tokio::time::sleep(pause).await;
-                pause = LOOK_MAX.min(2 * pause);
+        Some(async move {
+            while let Some(ended) = watch_last() {
+                ended.cancelled().await;
             }
         })
     }
@@ -104,9 +114,14 @@ impl Drop for Routing {
         self.numbers.send_if_modified(|numbers| {
             let was_first = numbers.open.first() == Some(&self.number);
             numbers.open.remove(&self.number);
-            numbers
+            let key = (std::mem::take(&mut self.publisher), self.number);
+            if let Some(ended) = numbers
                 .by_publisher
-                .remove(&(std::mem::take(&mut self.publisher), self.number));
+                .remove(&key)
+                .and_then(|open| open.ended)
+            {
+                ended.cancel();
+            }
             was_first
         });
     }
@@ -132,6 +147,24 @@ mod tests {
         let _later = routings.begin("c".into(), QoS::AtMostOnce);
         drop(second);
         assert!(futures::poll!(&mut wait).is_pending());
+        drop(first);
+        assert!(futures::poll!(&mut wait).is_ready());
+    }
+
+    #[tokio::test]
+    async fn the_wait_for_a_publisher_ends_with_its_last_earlier_routing() {
+        let (routings, client) = (Routings::new(WAIT_MAX), Bytes::from("c"));
+        assert!(routings.of(&client).is_none());
+        let first = routings.begin(client.clone(), QoS::AtLeastOnce);
+        let second = routings.begin(client.clone(), QoS::AtMostOnce);
+        let _other = routings.begin("d".into(), QoS::AtMostOnce);
+        assert_eq!(routings.in_flight(&client), RetainedInFlight::Qos0);
+        let mut wait = pin!(routings.of(&client).expect("two are open"));
+        assert!(futures::poll!(&mut wait).is_pending());
+        drop(second);
+        assert_eq!(routings.in_flight(&client), RetainedInFlight::Acknowledged);
+        assert!(futures::poll!(&mut wait).is_pending());
+        let _later = routings.begin(client.clone(), QoS::AtMostOnce);
         drop(first);
         assert!(futures::poll!(&mut wait).is_ready());
     }

@@ -181,7 +181,10 @@ fn in_renamed_crate(directive: &str) -> Option<String> {
         ("parts", "machine"),
         ("store", "datadir"),
     ];
-    let name = directive.trim().strip_prefix("flotte_cluster_")?;
+    let name = directive
+        .trim()
+        .strip_prefix("flotte_cluster")?
+        .strip_prefix('_')?;
     RENAMED
         .iter()
         .find_map(|(old, new)| Some(format!("flotte_cluster_{new}{}", name.strip_prefix(old)?)))

@@ -5,27 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotte_cluster_steps::clients::kicks::{CALL_TIMEOUT, target};
 use flotte_cluster_types::id::NodeRef;
-use flotte_mqtt::QoS;
 use flotte_proto::envelope::Body;
 use flotte_proto::{Kick, KickRequest};
 use futures::future::join_all;
 
-use super::{Cluster, Routing};
+use super::{Cluster, Uncommitted};
 
 /// The longest pause between two requests to a node.
 const PAUSE_MAX: Duration = Duration::from_millis(256);
 
 impl Cluster {
     /// Tells other nodes that a connection may have uncommitted messages, until the result is dropped.
-    pub fn hold_uncommitted(&self, client: Bytes) -> Option<Routing> {
+    pub fn hold_uncommitted(&self, client: Bytes) -> Option<Uncommitted> {
         let incarnation = self.node.incarnation()?;
-        Some(incarnation.uncommitted.begin(client, QoS::AtLeastOnce))
-    }
-
-    /// Tells other nodes not to wait for those messages, until the result is dropped.
-    pub fn hold_stuck(&self, client: Bytes) -> Option<Routing> {
-        let incarnation = self.node.incarnation()?;
-        Some(incarnation.stuck.begin(client, QoS::AtLeastOnce))
+        Some(incarnation.kicks.handovers.hold_uncommitted(client))
     }
 
     /// Waits until no other node that is Up has such a message from a connection before `epoch`. It asks all nodes, because the

@@ -16,7 +16,6 @@ mod membership;
 mod operators;
 mod ordered_topics;
 mod patterns;
-mod publishes;
 mod queue_limits;
 mod quota_use;
 mod session_publishes;
@@ -32,6 +31,7 @@ mod users;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use crate::runtime::Uncommitted;
 pub use arrivals::Survey;
 pub use backlogs::{BacklogBudget, GroupCopies};
 use bytes::Bytes;
@@ -43,7 +43,7 @@ pub use flotte_cluster_datadir::recovery::{OldData, is_recovery_ordered};
 pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_process::fatal::FatalError;
 pub use flotte_cluster_state::assemblies::PART_BYTES;
-pub use flotte_cluster_state::client_topics::{summary_contains, topic_hash};
+pub use flotte_cluster_state::client_topics::topic_hash;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{
     Backlog, Counts, EndCause, EndedBacklog, Expiry, Growing, LaneView, NEVER_S, OrderedTopics,
@@ -56,6 +56,8 @@ pub use flotte_cluster_steps::clients::detour::Detour;
 pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
+use flotte_cluster_steps::clients::publisher::RetainedInFlight;
+pub use flotte_cluster_steps::clients::publisher::StoredPublish;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
 pub use flotte_cluster_steps::duties::presence::{
     Receiver as PresenceReceiver, Round as PresenceRound,
@@ -74,8 +76,8 @@ use flotte_proto::{Forward, Retain, meta_command, retain_reply};
 use futures::future::BoxFuture;
 use metrics::histogram;
 pub use patterns::{AddPatternError, MetaLoad, PatternState};
-pub use publishes::{PublishAttempt, StoredPublish};
 pub use quota_use::QuotaUse;
+pub use session_publishes::PublishAttempt;
 pub use sessions::DurableSession;
 pub use share_lane::LaneId;
 pub use shares::{JoinRights, ShareMembership};
@@ -306,10 +308,11 @@ impl Cluster {
         ))
     }
 
-    /// Tells whether a retained QoS 0 message of a client is on its way.
-    pub fn is_routing_qos0(&self, client: &ClientId) -> bool {
+    /// Tells which retained messages of a client are on their way.
+    pub fn retained_in_flight(&self, client: &ClientId) -> RetainedInFlight {
         let incarnation = self.node.incarnation();
-        incarnation.is_some_and(|one| one.routings.has_qos0(client.as_bytes()))
+        let of_client = incarnation.map(|one| one.routings.in_flight(client.as_bytes()));
+        of_client.unwrap_or_default()
     }
 
     /// Resolves when all subscribers have the retained messages of a client. Returns `None` if none is on its way.

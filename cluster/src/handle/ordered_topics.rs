@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
 use flotte_cluster_state::ledger::BatchStream;
+use flotte_cluster_steps::clients::publisher::limits::{ANNOUNCE_WAIT, HOME_WAIT};
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_types::id::NodeId;
 use flotte_cluster_types::level::FeatureLevel;
@@ -18,10 +19,6 @@ use super::Cluster;
 
 /// How often [`Cluster::order_topic`] checks whether its group still answers.
 const SILENCE_CHECK: Duration = Duration::from_millis(100);
-/// How long a message waits for a frozen node. It is less than a CONNECT waits for the handover.
-const ANNOUNCE_WAIT: Duration = Duration::from_millis(250);
-/// How long it waits for the node of its client. The fences of the new connection must last longer.
-const HOME_WAIT: Duration = Duration::from_secs(15);
 
 impl Cluster {
     /// Tells whether the last retained message of a client on a topic was ordered. This knows no device topics.

@@ -13,8 +13,15 @@ use flotte_proto::{
 use futures::future::BoxFuture;
 use prost::Message as _;
 
-use super::{DurableSession, PublishAttempt, Repeatable, StoredPublish};
+use super::{DurableSession, Repeatable, StoredPublish};
 use crate::local::Progress;
+
+/// The packet id and the DUP flag of a QoS 2 PUBLISH.
+#[derive(Debug, Clone, Copy)]
+pub struct PublishAttempt {
+    pub packet_id: u16,
+    pub is_repeated: bool,
+}
 
 impl DurableSession {
     /// Commits a QoS 2 publish of the client, so that it survives a failure of this node.

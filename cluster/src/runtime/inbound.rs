@@ -228,8 +228,7 @@ async fn kick(node: Arc<Node>, request: KickRequest) -> Body {
         && incarnation.me == target(&kick)
     {
         incarnation.kicks.execute(&kick).await;
-        answer.stuck = incarnation.stuck.of(&kick.client).is_some();
-        answer.uncommitted = incarnation.uncommitted.of(&kick.client).is_some();
+        answer = incarnation.kicks.handovers.answer(&kick.client);
     }
     Body::KickResponse(answer)
 }

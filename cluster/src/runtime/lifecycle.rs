@@ -295,8 +295,6 @@ impl Runtime {
             barrier: barrier(Condition::Applied),
             routed: barrier(Condition::Routed(routings.clone())),
             routings,
-            stuck: Routings::new(node.config.barrier_max()),
-            uncommitted: Routings::new(node.config.barrier_max()),
             reads: Reads::start(node.id, network(), node.meta_group.clone(), &tasks),
             kicks: Arc::new(Kicker {
                 core: Mutex::new(Kicks::new(me)),

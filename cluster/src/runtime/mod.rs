@@ -46,6 +46,7 @@ pub use inbound::Inbound;
 pub use incarnation::Incarnation;
 pub use incarnation::ack_batching::Due;
 pub use incarnation::enqueuer::Message;
+pub use incarnation::handovers::Uncommitted;
 pub use incarnation::kicks::Kicked;
 pub use lifecycle::Runtime;
 pub use members::catching_up::caught_up;

@@ -12,7 +12,7 @@ use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
 use flotte_mqtt::{QoS, Version};
 use metrics::counter;
 
-use super::{Connection, End};
+use super::{Client, End};
 use crate::notices::Cause;
 use crate::session::{Session, Signal, Wake, wall_ms};
 use crate::state::Shared;
@@ -30,106 +30,103 @@ impl Grant {
     }
 }
 
-impl Connection {
-    /// Tells whether the ACL allows this publish.
-    pub(super) fn may_publish(&mut self, publish: &Publish, topic: &TopicName) -> bool {
-        let acl = self.worker.shared.router.acl();
-        if !acl.is_on() {
-            return true;
+/// Tells whether the ACL, which is on, allows this publish. `rights` caches the decisions for the connection.
+pub(super) fn may_publish(
+    client: Client<'_>,
+    rights: &mut Option<Box<Rights>>,
+    publish: &Publish,
+    topic: &TopicName,
+) -> bool {
+    let acl = client.worker.shared.router.acl();
+    let rights = match rights {
+        Some(rights) => {
+            if rights.subject().is_replaced()
+                && let Some(subject) = client.session.subject()
+            {
+                **rights = Rights::new(subject);
+            }
+            rights
         }
-        let rights = match &mut self.rare.get_or_insert_default().rights {
-            Some(rights) => {
-                if rights.subject().is_replaced()
-                    && let Some(subject) = self.session.subject()
-                {
-                    **rights = Rights::new(subject);
-                }
-                rights
-            }
-            none => {
-                // A session always has a subject while the ACL is on.
-                let Some(subject) = self.session.subject() else {
-                    return false;
-                };
-                none.insert(Box::new(Rights::new(subject)))
-            }
-        };
-        let allowed = rights.may_publish(acl, topic, publish.qos, publish.retain);
-        if !allowed {
-            let why = |rules: &Rules, subject: &Subject| {
-                rules.refusal_to_publish(subject, topic, publish.qos, publish.retain)
+        none => {
+            // A session always has a subject while the ACL is on.
+            let Some(subject) = client.session.subject() else {
+                return false;
             };
-            self.log_denied("publish", topic.as_str(), why);
-            self.note_refused_publish(topic, "rule", || self.rule(why));
+            none.insert(Box::new(Rights::new(subject)))
         }
-        allowed
-    }
-
-    /// The time until the client's login expires, if it does.
-    pub(super) fn login_left_ms(&self) -> Option<u64> {
-        let rights = self.rare.as_ref()?.rights.as_ref()?;
-        let ends_at_ms = if rights.subject().is_replaced() {
-            self.session.subject()?.ends_at_ms
-        } else {
-            rights.subject().ends_at_ms
+    };
+    let allowed = rights.may_publish(acl, topic, publish.qos, publish.retain);
+    if !allowed {
+        let why = |rules: &Rules, subject: &Subject| {
+            rules.refusal_to_publish(subject, topic, publish.qos, publish.retain)
         };
-        Some(ends_at_ms?.saturating_sub(wall_ms()))
+        log_denied(client, "publish", topic.as_str(), why);
+        client.note_refused_publish(topic, "rule", || client.rule(why));
     }
+    allowed
+}
 
-    fn log_denied(
-        &self,
-        action: &'static str,
-        topic: &str,
-        why: impl FnOnce(&Rules, &Subject) -> Refusal,
-    ) {
-        let shared = &self.worker.shared;
-        let (rules, subject) = (shared.router.acl().rules(), self.session.subject());
-        let (Some(rules), Some(subject)) = (rules, subject) else {
-            return;
-        };
-        shared
-            .notices
-            .log(Cause::Rules(action), self.session.client.as_str(), || {
-                format!("{topic}: {}", why(&rules, &subject))
-            });
-    }
+/// The time until the client's login expires, if it does.
+pub(super) fn login_left_ms(session: &Session, rights: &Rights) -> Option<u64> {
+    let ends_at_ms = if rights.subject().is_replaced() {
+        session.subject()?.ends_at_ms
+    } else {
+        rights.subject().ends_at_ms
+    };
+    Some(ends_at_ms?.saturating_sub(wall_ms()))
+}
 
-    /// Rejects a publish that the client is not authorized to send.
-    pub(super) fn refuse_publish(&self, ticket: Option<Ticket>) -> Result<(), End> {
-        counter!("flotte_acl_denied_total", "action" => "publish").increment(1);
-        let reason = match (self.version, self.worker.shared.config.mqtt.acl_refused) {
-            (Version::V5, _) => ReasonCode::NotAuthorized,
-            // [MQTT-3.3.5-2] of 3.1.1: there is no negative acknowledgement, so acknowledge normally or disconnect.
-            (_, AclRefused::Drop) => ReasonCode::Success,
-            (_, AclRefused::Disconnect) => return Err(End::Refused(ReasonCode::NotAuthorized)),
-        };
-        if let Some(ticket) = ticket {
-            self.session.inbound().lock().complete(ticket, reason);
-        }
-        Ok(())
-    }
+fn log_denied(
+    client: Client<'_>,
+    action: &'static str,
+    topic: &str,
+    why: impl FnOnce(&Rules, &Subject) -> Refusal,
+) {
+    let shared = &client.worker.shared;
+    let (rules, subject) = (shared.router.acl().rules(), client.session.subject());
+    let (Some(rules), Some(subject)) = (rules, subject) else {
+        return;
+    };
+    shared
+        .notices
+        .log(Cause::Rules(action), client.session.client.as_str(), || {
+            format!("{topic}: {}", why(&rules, &subject))
+        });
+}
 
-    /// Checks a subscription against the ACL. Returns `None` if the rules deny it.
-    pub(super) fn grant(&self, filter: &SubscriptionFilter, qos: QoS) -> Option<Grant> {
-        let Some(rules) = self.worker.shared.router.acl().rules() else {
-            return Some(Grant(None));
-        };
-        let subject = self.session.subject();
-        let granted = subject
-            .as_ref()
-            .and_then(|subject| rules.granted(subject, &filter.filter, qos));
-        match granted {
-            Some(Granted::Whole) => Some(Grant(subject.zip(Some(rules.generation())))),
-            Some(Granted::Partly) => Some(Grant(None)),
-            None => {
-                let why = |rules: &Rules, subject: &Subject| {
-                    rules.refusal_to_subscribe(subject, &filter.filter, qos)
-                };
-                self.log_denied("subscribe", &filter.to_string(), why);
-                self.note_refused_filter(filter, "rule", &self.rule(why));
-                counter!("flotte_acl_denied_total", "action" => "subscribe").increment(1);
-                None
-            }
+/// Rejects a publish that the client is not authorized to send.
+pub(super) fn refuse_publish(client: Client<'_>, ticket: Option<Ticket>) -> Result<(), End> {
+    counter!("flotte_acl_denied_total", "action" => "publish").increment(1);
+    let reason = match (client.version, client.worker.shared.config.mqtt.acl_refused) {
+        (Version::V5, _) => ReasonCode::NotAuthorized,
+        // [MQTT-3.3.5-2] of 3.1.1: there is no negative acknowledgement, so acknowledge normally or disconnect.
+        (_, AclRefused::Drop) => ReasonCode::Success,
+        (_, AclRefused::Disconnect) => return Err(End::Refused(ReasonCode::NotAuthorized)),
+    };
+    client.complete(ticket, reason);
+    Ok(())
+}
+
+/// Checks a subscription against the ACL. Returns `None` if the rules deny it.
+pub(super) fn grant(client: Client<'_>, filter: &SubscriptionFilter, qos: QoS) -> Option<Grant> {
+    let Some(rules) = client.worker.shared.router.acl().rules() else {
+        return Some(Grant(None));
+    };
+    let subject = client.session.subject();
+    let granted = subject
+        .as_ref()
+        .and_then(|subject| rules.granted(subject, &filter.filter, qos));
+    match granted {
+        Some(Granted::Whole) => Some(Grant(subject.zip(Some(rules.generation())))),
+        Some(Granted::Partly) => Some(Grant(None)),
+        None => {
+            let why = |rules: &Rules, subject: &Subject| {
+                rules.refusal_to_subscribe(subject, &filter.filter, qos)
+            };
+            log_denied(client, "subscribe", &filter.to_string(), why);
+            client.note_refused_filter(filter, "rule", &client.rule(why));
+            counter!("flotte_acl_denied_total", "action" => "subscribe").increment(1);
+            None
         }
     }
 }

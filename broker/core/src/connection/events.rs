@@ -8,12 +8,11 @@ use flotte_auth::{AuthError, shown_name};
 use flotte_mqtt::packet::Packet;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::topic::{SubscriptionFilter, TopicName};
-use flotte_transport::LayerError;
 
-use super::guard::ConnectionGuard;
+use super::Client;
+use super::close::end::Explanation;
 use super::handshake::admit::Admitted;
 use super::handshake::arrival::Arrival;
-use super::{Connection, End};
 use crate::activity::{
     Change, Connected, Direction, Event, Kind, NAME_BYTES_MAX, Report, What, clipped,
 };
@@ -123,8 +122,8 @@ impl Arrival {
     }
 }
 
-impl Connection {
-    pub(super) fn note_end(&self, end: &End) {
+impl Client<'_> {
+    pub(super) fn note_end(&self, why: &Explanation, listener_port: u16) {
         let (shared, client) = (&self.worker.shared, &self.session.client);
         self.session.note_overflows();
         if shared.config.sys.presence {
@@ -135,8 +134,7 @@ impl Connection {
         let info = info.filter(|_| self.session.epoch() == self.epoch);
         let address = info.as_ref();
         let address = address.and_then(|info| Some(SocketAddr::new(info.address?, info.port)));
-        let (reason, emqx_reason, detail) = self.explain(end);
-        let event = Event::described(Kind::Disconnected, reason, &detail).at_address(address);
+        let event = Event::described(Kind::Disconnected, why.reason, &why.text).at_address(address);
         shared.record(client.as_str(), &event);
         if let Some(reports) = &shared.client_events {
             reports.report(Report {
@@ -144,20 +142,14 @@ impl Connection {
                 connected_at_ms: info.as_ref().map_or(0, |info| info.connected_at_ms),
                 username: info.and_then(|info| info.username),
                 ip: address.map(|address| address.ip()),
-                listener_port: self.counted.as_ref().map_or(0, ConnectionGuard::port),
+                listener_port,
                 version: self.version,
                 change: Change::Disconnected {
-                    reason: emqx_reason,
+                    reason: why.emqx_reason,
                     at_ms: wall_ms(),
                 },
             });
         }
-    }
-
-    /// The reason in the presence event, if this node asks for events.
-    pub(super) fn presence_reason(&self, end: &End) -> Option<String> {
-        let is_wanted = self.worker.shared.config.sys.presence;
-        is_wanted.then(|| self.explain(end).0.to_owned())
     }
 
     /// Records an event of this client that has a label and a sentence.
@@ -219,49 +211,6 @@ impl Connection {
     pub(super) fn trace(&self, direction: Direction, packet: &Packet) {
         let taps = self.worker.shared.router.taps();
         taps.packet(self.session.client.as_str(), direction, packet);
-    }
-
-    /// Returns the label of an end, its name in EMQX, and a sentence.
-    #[rustfmt::skip]
-    fn explain(&self, end: &End) -> (&'static str, &'static str, String) {
-        use ReasonCode as R;
-        let (reason, emqx_reason, text) = match *end {
-            End::Disconnected { .. } => ("client", "normal", "the client sent DISCONNECT"),
-            End::DisconnectedWithWill { .. } => ("client_with_will", "normal", "the client sent a DISCONNECT that keeps its will"),
-            End::Lost => match self.socket.failure() {
-                Some(LayerError::Tls(why) | LayerError::WebSocket(why)) => {
-                    return ("lost", "tcp_closed", format!("the connection broke: {why}"));
-                }
-                None => ("lost", "tcp_closed", "the connection closed without DISCONNECT"),
-            },
-            End::TakenOver => {
-                ("taken_over", "takenover", "another connection has the same client identifier, or the session was purged")
-            }
-            End::Moved => ("moved", "use_another_server", "the node sent the client to another node, to drain or to rebalance"),
-            End::Reset => ("reset", "internal_error", "the cluster declared the node down, and the node closed all connections"),
-            End::Refused(code) | End::SentAway(code) | End::Unreadable(code) => match code {
-                R::KeepAliveTimeout if self.blocked => ("keep_alive", "keepalive_timeout", "the client stopped reading"),
-                R::KeepAliveTimeout => {
-                    let seconds = self.silence_max_ms() as f64 / 1_000.0;
-                    let text = format!("the client sent nothing for {seconds} s, one and a half times its keep alive");
-                    return ("keep_alive", "keepalive_timeout", text);
-                }
-                R::AdministrativeAction => ("kicked", "kicked", "an operator closed the connection"),
-                R::Banned => ("banned", "banned", "an operator banned the client"),
-                R::MaximumConnectTime => ("login_expired", "expired", "the login has expired"),
-                R::NotAuthorized if matches!(end, End::Refused(_)) => {
-                    ("not_authorized", "not_authorized", "a publish was refused, and `mqtt.acl_refused` is \"disconnect\"")
-                }
-                R::NotAuthorized => {
-                    ("not_authorized", "not_authorized", "the login, the certificate or the client identifier is no longer allowed")
-                }
-                R::UseAnotherServer => ("sent_away", "use_another_server", "the node did not reach the other nodes in time"),
-                R::ImplementationSpecificError => ("sent_away", "internal_error", "the cluster did not accept a publish in time"),
-                R::QuotaExceeded => ("quota", "quota_exceeded", "the client did not read its answers or left a message open, or the disk is full"),
-                _ => return ("protocol", "protocol_error", format!("the client broke a rule of MQTT or a limit: {}", code.name())),
-            },
-        };
-        (reason, emqx_reason, text.to_owned())
     }
 }
 

@@ -33,9 +33,11 @@ impl Input {
         self.len() == 0
     }
 
-    pub(super) fn begins_with(&self, kind: PacketType) -> bool {
-        let first = self.0.as_ref().and_then(|buffer| buffer.bytes.first());
-        first.is_some_and(|first| first >> 4 == kind as u8)
+    /// The type of the next packet, if its first byte has arrived and names one.
+    #[inline]
+    pub(super) fn next_kind(&self) -> Option<PacketType> {
+        let number = usize::from(self.0.as_ref()?.bytes.first()? >> 4);
+        PacketType::ALL.get(number.checked_sub(1)?).copied()
     }
 
     /// Appends bytes that were read. It copies them only if earlier bytes are left.
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(input.decode(&mut decoder), Ok(Some(Packet::PingResp)));
         assert_eq!(input.decode(&mut decoder), Ok(None));
         input.detach(&decoder);
-        assert!(input.begins_with(PacketType::PingResp) && input.len() == 1);
+        assert!(input.next_kind() == Some(PacketType::PingResp) && input.len() == 1);
         let read = read.freeze();
         assert!(read.is_unique());
         input.push(read.into());

@@ -1,5 +1,5 @@
 //! A client connection, from the accepted socket to the close. Its task stays on one worker and waits for the socket, for
-//! signals, and for replies from the cluster. `handshake` handles CONNECT, `packets` dispatches the later packets to
+//! signals, and for replies from the cluster. `handshake` handles CONNECT, this module dispatches the later packets to
 //! `publish` and `subscribe`, and `close` ends the connection. Outgoing messages are written by the thread that routes them (see
 //! `session`).
 //!
@@ -8,17 +8,18 @@
 mod access;
 mod backpressure;
 mod close;
+mod deadlines;
 mod events;
 mod gateway;
 mod guard;
 mod handshake;
 mod input;
 mod pacing;
-mod packets;
 mod publish;
 mod renewal;
-mod signals;
+mod requests;
 mod subscribe;
+mod timeouts;
 mod will;
 mod worker;
 
@@ -38,33 +39,33 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use flotte_auth::acl::Rights;
+use flotte_cluster::clients::publisher::{Next, Wait};
 use flotte_cluster::handle::Refused;
 use flotte_mqtt::codec::Decoder;
+use flotte_mqtt::packet::{Auth, Disconnect, Packet, PubAck, PubRec};
 use flotte_mqtt::reason::ReasonCode;
+use flotte_mqtt::session::{Outbound, SessionError, Ticket};
 use flotte_mqtt::topic::Mountpoint;
 use flotte_mqtt::{QoS, Version};
+use flotte_sn::frame::Request;
 use flotte_transport::Socket;
-use futures::future::{FutureExt, LocalBoxFuture};
 use tracing::{Span, debug};
 
-use crate::activity::Kind;
+use crate::activity::{Direction, Kind};
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::router::MatchCache;
 use crate::session::{Session, Signal, Wake, mark_dirty, now_ms};
+use backpressure::Backpressure;
 use events::label_of;
 use input::Input;
 use pacing::Pacing;
 use publish::early_acks::EarlyAcks;
 use publish::full_disk::DiskCheck;
-use publish::ordered::{FirstTopic, OrderedTopics};
-use publish::throttle::Throttle;
-use publish::unflushed::Unflushed;
-use publish::wait_queue::WaitQueue;
-use subscribe::deferred::Next;
-use subscribe::held::Held;
-use subscribe::requests::Requests;
-use worker::timers::Since;
+use publish::pending::{Publisher, poll_outbox, poll_ready};
+use requests::Requests;
+use subscribe::order::Held;
+use timeouts::Timeouts;
 
 /// The next event for the connection's loop.
 enum Event {
@@ -87,12 +88,12 @@ enum Event {
 
 /// A client after its CONNECT was accepted.
 ///
-/// Its methods are spread over the modules below this one, by subject. Each wake-up runs them in this order:
+/// Each wake-up runs its methods in this order:
 ///
 /// 1. `poll_*` finds the next `Event`.
 /// 2. `handle` acts on it. `process` then decodes the input, and gives each packet to a `handle_*` method.
-/// 3. A handler validates with `check_*` and `may_*`. It proposes to the cluster with `commit*`, and delivers with `route*`. It never
-///    waits: unfinished work goes into `waiting`, `requests` or `rare`, and a later event continues it.
+/// 3. A handler validates with `check_*` and `may_*`. It never waits: unfinished work goes into `publisher`, `requests` or `rare`, and
+///    a later event continues it.
 /// 4. `finish_wake_up` writes the answers and sets the timers.
 /// 5. If a step has returned an [`End`], `close_in_turn` commits that end and closes the socket.
 ///
@@ -109,31 +110,38 @@ pub struct Connection {
     decoder: Decoder,
     /// The epoch of this connection's Open. The session's epoch is higher after a takeover.
     epoch: u64,
-    /// When the last packet, or part of a large packet, arrived. Uses the worker's clock.
-    last_read_ms: u64,
-    /// Since when this node has had no lease.
-    unleased_since: Since,
-    /// When the timeout for unacknowledged publishes started. Progress restarts it.
-    unacked_since: Since,
+    timeouts: Timeouts,
     input: Input,
     matches: MatchCache,
-    /// Publishes that wait behind a retained message. Bounded, because reading pauses when the queue is long.
-    waiting: WaitQueue,
+    /// Keeps the publishes in order.
+    publisher: Publisher,
     /// Pending SUBSCRIBE and UNSUBSCRIBE requests. Allocated only while there are any.
     requests: Option<Box<Requests>>,
     rare: Option<Box<Rare>>,
-    /// 0 disables the keep-alive timeout.
-    keep_alive_s: u16,
-    /// The first topic whose publishes are ordered.
-    ordered_topic: Option<FirstTopic>,
     version: Version,
     max_qos: QoS,
     /// The socket was full at the last write.
     blocked: bool,
-    /// The last publish with a packet id made too many acknowledgements wait. Otherwise, nobody needs a lock to know that there is room.
-    has_filled_window: bool,
     /// The peer is the MQTT-SN gateway of this node, which also sends requests that MQTT has no packet for.
     is_gateway: bool,
+}
+
+/// Who is connected. Code that needs nothing else of a [`Connection`] gets only this.
+#[derive(Clone, Copy)]
+struct Client<'a> {
+    worker: &'a Rc<Worker>,
+    session: &'a Arc<Session>,
+    epoch: u64,
+    version: Version,
+}
+
+impl Client<'_> {
+    /// Lets the acknowledgement of a publish go out, once those before it have.
+    fn complete(&self, ticket: Option<Ticket>, reason: ReasonCode) {
+        if let Some(ticket) = ticket {
+            self.session.inbound().lock().complete(ticket, reason);
+        }
+    }
 }
 
 /// State that most connections do not need.
@@ -145,24 +153,14 @@ struct Rare {
     rights: Option<Box<Rights>>,
     /// Set if the client may renew its token.
     renewal: Option<Rc<renewal::Renewal>>,
-    /// Set when a publish finds a link or session group full. Resolves when there is room again.
-    full: Option<LocalBoxFuture<'static, ()>>,
-    /// A publish that waits for the answer of a full group. Reading pauses meanwhile.
-    disk_check: Option<Box<DiskCheck>>,
-    /// The session groups that have got messages of this connection since their last flush.
-    unflushed: Unflushed,
-    /// An ordered QoS 0 message has gone to one of them. No acknowledgement tells when it is there.
-    has_ordered_qos0: bool,
-    ordered_topics: Option<Box<OrderedTopics>>,
+    backpressure: Backpressure,
     /// `None` if all acknowledgements wait for a majority.
     early_acks: Option<Box<EarlyAcks>>,
-    /// The state of the publish rate limits. `None` without limits.
-    throttle: Option<Box<Throttle>>,
     /// Set while the client needs more than its smallest window.
     pacing: Option<Box<Pacing>>,
     /// The tracing span, or `None` if it is disabled.
     span: Option<Box<Span>>,
-    /// Set while the client is on trial as a worker, because the disk is full.
+    /// Set while the client is on trial as a consumer of a shared queue, because the disk is full.
     trial_ends_ms: Option<NonZeroU64>,
     /// The client is a bridge of a Flotte cluster.
     is_bridge: bool,
@@ -247,10 +245,10 @@ impl Connection {
         if let Poll::Ready(wake) = self.signal.poll_wait(cx) {
             return Poll::Ready(Event::Woken(wake));
         }
-        if self.waiting.poll_routable(cx).is_ready() {
+        if poll_ready(&mut self.publisher, cx).is_ready() {
             return Poll::Ready(Event::Routable);
         }
-        if let Poll::Ready(routed) = self.waiting.poll_outbox(cx) {
+        if let Poll::Ready(routed) = poll_outbox(&mut self.publisher, cx) {
             return Poll::Ready(Event::Willed(routed));
         }
         if let Some(requests) = &mut self.requests
@@ -263,23 +261,20 @@ impl Connection {
         {
             return Poll::Ready(Event::Released(due));
         }
-        if let Some(rare) = &mut self.rare
-            && rare
-                .full
-                .take_if(|full| full.poll_unpin(cx).is_ready())
-                .is_some()
-        {
-            return Poll::Ready(Event::Resumed);
-        }
-        if let Poll::Ready(check) = self.poll_disk_check(cx) {
-            return Poll::Ready(Event::DiskChecked(check));
+        if let Some(rare) = &mut self.rare {
+            if rare.backpressure.poll_capacity(cx) == Some(Poll::Ready(())) {
+                return Poll::Ready(Event::Resumed);
+            }
+            if let Poll::Ready(check) = rare.backpressure.poll_disk_check(cx) {
+                return Poll::Ready(Event::DiskChecked(check));
+            }
         }
         self.poll_socket(cx)
     }
 
     /// Reads into the worker's buffer. Also waits for a full socket to become writable.
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
-        let may_write = self.blocked && !self.unleased_since.is_set();
+        let may_write = self.blocked && !self.timeouts.is_unleased();
         if may_write && self.socket.poll_write_ready(cx).is_ready() {
             return Poll::Ready(Event::Writable);
         }
@@ -294,9 +289,32 @@ impl Connection {
         self.socket.poll_read(cx, buffer).map(Event::Read)
     }
 
-    fn unflushed(&self) -> Unflushed {
-        let rare = self.rare.as_ref();
-        rare.map(|rare| rare.unflushed).unwrap_or_default()
+    fn may_read(&self) -> bool {
+        !self.is_paused() && !self.is_overfull()
+    }
+
+    /// Tells whether reading waits for this node or for the cluster.
+    fn is_paused(&self) -> bool {
+        let backpressure = self.rare.as_ref().map(|rare| &rare.backpressure);
+        self.publisher.pause(self.input.next_kind()).is_some()
+            || self.requests.as_ref().is_some_and(|all| all.is_full())
+            || self.timeouts.is_unleased()
+            || backpressure.is_some_and(|all| all.is_paused(&self.session))
+    }
+
+    /// Tells whether the client must read its answers before this node reads more requests.
+    fn is_overfull(&self) -> bool {
+        self.blocked && self.session.output().lock().is_overfull()
+    }
+
+    #[inline]
+    fn client(&self) -> Client<'_> {
+        Client {
+            worker: &self.worker,
+            session: &self.session,
+            epoch: self.epoch,
+            version: self.version,
+        }
     }
 
     fn mountpoint(&self) -> Option<&Mountpoint> {
@@ -304,7 +322,7 @@ impl Connection {
     }
 
     fn handle(&mut self, event: Event) -> Result<(), End> {
-        if self.unacked_since.is_set() {
+        if self.timeouts.is_publishing() {
             self.stop_timeout_if_settled();
         }
         match event {
@@ -317,7 +335,7 @@ impl Connection {
                 self.process()?;
                 // [MQTT-3.1.2-22]: only a whole packet or a part of a large packet resets keep-alive, not every byte.
                 if self.input.len() < has || had / ALIVE_BYTES < has / ALIVE_BYTES {
-                    self.last_read_ms = now;
+                    self.timeouts.restart_keep_alive(now);
                 }
                 Ok(())
             }
@@ -346,14 +364,77 @@ impl Connection {
                 self.drop_requests();
                 self.process()
             }
-            Event::Released(_) if self.session.epoch() != self.epoch => Err(End::TakenOver),
+            Event::Released(_) | Event::DiskChecked(_) if self.session.epoch() != self.epoch => {
+                Err(End::TakenOver)
+            }
             Event::Released(held) => {
                 self.handle_held(*held)?;
                 self.process()
             }
             Event::Resumed => self.process(),
-            Event::DiskChecked(check) => self.finish_disk_check(*check),
+            Event::DiskChecked(check) => {
+                self.finish_disk_check(*check)?;
+                self.process()
+            }
         }
+    }
+
+    /// Handles the signals with which other threads and the timers wake a connection.
+    fn woken(&mut self, wake: Wake) -> Result<(), End> {
+        if wake.has(Wake::RESET) {
+            return Err(End::Reset);
+        }
+        if wake.has(Wake::TAKEN_OVER) && wake.has(Wake::REVOKED) {
+            return Err(End::TakenOver);
+        }
+        if wake.has(Wake::TAKEN_OVER) {
+            return Err(self.interrupt(End::TakenOver));
+        }
+        if wake.has(Wake::BANNED) {
+            return Err(End::SentAway(ReasonCode::Banned));
+        }
+        if wake.has(Wake::CLOSE) {
+            return Err(End::SentAway(ReasonCode::AdministrativeAction));
+        }
+        if wake.has(Wake::UNAUTHORIZED) {
+            return Err(End::SentAway(ReasonCode::NotAuthorized));
+        }
+        if wake.has(Wake::GO) || wake.has(Wake::DRAIN) && self.may_go() {
+            return Err(End::Moved);
+        }
+        if wake.has(Wake::BROKEN) {
+            return Err(self.interrupt(End::Lost));
+        }
+        if wake.has(Wake::UNACKNOWLEDGED) {
+            return Err(self.end_unacknowledged());
+        }
+        if wake.has(Wake::PACED) {
+            let pacing = Pacing::new(
+                self.timeouts.keep_alive_s().into(),
+                self.worker.wheel.now_ms(),
+            );
+            self.rare.get_or_insert_default().pacing = Some(Box::new(pacing));
+        }
+        if wake.has(Wake::BLOCKED) {
+            self.blocked = true;
+            let buffers = &self.worker.shared.admission.send_buffers;
+            buffers.handle_blocked(&self.socket);
+        }
+        if wake.has(Wake::PROGRESS) && self.timeouts.is_publishing() {
+            self.excuse_delay();
+        }
+        if wake.has(Wake::TIMER) {
+            self.check_deadlines()?;
+        }
+        self.process()
+    }
+
+    /// Tells whether no request, publish or output is pending for this client. If one is, the drain asks again soon.
+    fn may_go(&self) -> bool {
+        self.requests.as_ref().is_none_or(|all| all.is_idle())
+            && self.publisher.is_empty()
+            && self.session.inbound().lock().is_settled()
+            && !self.session.output().lock().has_unsent()
     }
 
     /// Writes what a full socket has left over.
@@ -365,7 +446,7 @@ impl Connection {
         self.blocked = !output.writable(now_ms(), leased);
         if is_behind && had != (output.tail_left(), output.buffered_bytes()) {
             // The client is reading a large packet or many answers, which counts as activity.
-            self.last_read_ms = self.worker.wheel.now_ms();
+            self.timeouts.restart_keep_alive(self.worker.wheel.now_ms());
         }
     }
 
@@ -391,8 +472,7 @@ impl Connection {
     fn is_leased(&mut self) -> bool {
         let leased = self.worker.shared.cluster().lease().held();
         if !leased {
-            let now = self.worker.wheel.now_ms();
-            self.unleased_since.set_first(now);
+            self.timeouts.handle_unleased(self.worker.wheel.now_ms());
         }
         leased
     }
@@ -414,8 +494,8 @@ impl Connection {
             }
             if self.requests.is_some() {
                 match self.defer() {
-                    Next::Handle => {}
-                    Next::Again => continue,
+                    Next::Go => {}
+                    Next::Defer(_) | Next::Release => continue,
                     Next::Wait => break,
                 }
             }
@@ -433,16 +513,140 @@ impl Connection {
                     let client = self.session.client.as_str();
                     let notices = &self.worker.shared.notices;
                     notices.log(Cause::unreadable(&e), client, || e.to_string());
-                    self.note(Kind::InvalidPacket, label_of(e.reason()), &e.to_string());
+                    self.client()
+                        .note(Kind::InvalidPacket, label_of(e.reason()), &e.to_string());
                     return Err(End::Unreadable(e.reason()));
                 }
             }
         }
-        if self.is_behind_publishes() {
+        if self.publisher.pause(self.input.next_kind()) == Some(Wait::Publishes) {
             self.worker.shared.cluster().hurry_retained();
         }
         self.input.detach(&self.decoder);
         Ok(())
+    }
+
+    fn handle_packet(&mut self, packet: Packet) -> Result<(), End> {
+        self.client().trace(Direction::In, &packet);
+        if let Packet::Publish(publish) = packet {
+            return self.handle_publish(publish);
+        }
+        Count::packets_in(packet.packet_type()).add(1);
+        match packet {
+            Packet::PubAck(PubAck {
+                packet_id, reason, ..
+            })
+            | Packet::PubRec(PubRec {
+                packet_id, reason, ..
+            }) if self.is_gateway && reason.is_error() => self
+                .acknowledge(true, |out, now, buf| {
+                    Ok(out.handle_undeliverable(packet_id, now, buf))
+                }),
+            Packet::PubAck(ack) => self.acknowledge(true, |out, now, buf| {
+                out.handle_puback(ack.packet_id, ack.reason, now, buf)
+            }),
+            Packet::PubRec(ack) => self.acknowledge(false, |out, now, buf| {
+                out.handle_pubrec(ack.packet_id, ack.reason, now, buf)
+            }),
+            Packet::PubComp(ack) => self.acknowledge(true, |out, now, buf| {
+                out.handle_pubcomp(ack.packet_id, now, buf)
+            }),
+            Packet::PubRel(release) => self.handle_pubrel(release.packet_id),
+            Packet::Subscribe(subscribe) => self.handle_subscribe(subscribe),
+            Packet::Unsubscribe(unsubscribe) => self.handle_unsubscribe(unsubscribe),
+            // [MQTT-3.12.4-1]
+            Packet::PingReq => self.answer(&Packet::PingResp),
+            Packet::Disconnect(disconnect) => Err(self.disconnected(&disconnect)),
+            Packet::Auth(auth) => self.handle_auth(&auth),
+            // The decoder rejects all other packets.
+            _ => Err(End::Refused(ReasonCode::ProtocolError)),
+        }
+    }
+
+    fn handle_auth(&mut self, auth: &Auth) -> Result<(), End> {
+        let renewal = self.rare.as_ref().and_then(|rare| rare.renewal.clone());
+        // [MQTT-4.12.0-7]
+        let renewal = renewal.ok_or(End::Refused(ReasonCode::ProtocolError))?;
+        let answer = renewal.handle_auth(self.client(), auth)?;
+        self.limit_rate(auth.properties.auth_data().map_or(0, |token| token.len()));
+        self.requests.get_or_insert_default().push(answer);
+        Ok(())
+    }
+
+    fn handle_gateway_request(&mut self, request: Request) -> Result<(), End> {
+        let answer = match request {
+            Request::Will(update) => {
+                self.limit_rate(update.encoded_len());
+                let counted = self.counted.as_ref();
+                let guard = counted.ok_or(End::Refused(ReasonCode::ProtocolError))?;
+                gateway::update_will(self.client(), guard.listener(), update)?
+            }
+            Request::TopicId { topic, removed } => {
+                gateway::store_topic_id(self.client(), &topic, removed)?
+            }
+        };
+        self.requests.get_or_insert_default().push(answer);
+        Ok(())
+    }
+
+    /// Queues a packet other than PUBLISH for the client.
+    fn answer(&self, packet: &Packet) -> Result<(), End> {
+        let sent = self.session.output().lock().send(packet);
+        sent.map_err(End::Refused)
+    }
+
+    fn acknowledge(
+        &mut self,
+        frees_place: bool,
+        handle: impl FnOnce(
+            &mut Outbound,
+            u64,
+            &mut bytes::BytesMut,
+        ) -> Result<flotte_mqtt::session::Acked, SessionError>,
+    ) -> Result<(), End> {
+        let mut output = self.session.output().lock();
+        let rare = self.rare.as_mut().filter(|_| frees_place);
+        if let Some(pacing) = rare.and_then(|rare| rare.pacing.as_mut()) {
+            output.set_pace(pacing.handle_ack(self.worker.wheel.now_ms()));
+        }
+        let result =
+            output.acknowledge(
+                |outbound, now, buffer| match handle(outbound, now, buffer) {
+                    Ok(acked) => {
+                        flotte_otlp::Span::handle_acked(&acked);
+                        (Ok(acked.delivery), acked.tally)
+                    }
+                    Err(e) => (Err(e), Default::default()),
+                },
+            );
+        if let (Some(notes), Ok(Some(copy))) = (output.traced(), &result) {
+            notes.acknowledged(copy);
+        }
+        result.map(drop).map_err(|e| End::Refused(e.reason()))
+    }
+
+    /// Only a new connection may send the message again [MQTT-4.4.0-1].
+    fn end_unacknowledged(&self) -> End {
+        const WHY: &str = "one message was not acknowledged while 32,765 later ones were sent. The next connection gets it again";
+        let (notices, client) = (&self.worker.shared.notices, self.session.client.as_str());
+        notices.log(Cause::Closed(WHY), client, || "");
+        End::Refused(ReasonCode::QuotaExceeded)
+    }
+
+    fn disconnected(&self, disconnect: &Disconnect) -> End {
+        let expiry_s = disconnect.properties.session_expiry();
+        // [MQTT-3.14.2-2]: DISCONNECT cannot make a session durable if CONNECT set an expiry of 0.
+        if expiry_s.is_some_and(|expiry| expiry > 0) && !self.session.outlives_connection() {
+            return End::Refused(ReasonCode::ProtocolError);
+        }
+        let max = self.worker.shared.config.mqtt.session_expiry_max_s;
+        let expiry_s = expiry_s.map(|expiry| max.map_or(expiry, |max| expiry.min(max)));
+        // [MQTT-3.14.4-3]
+        if disconnect.reason == ReasonCode::Success {
+            End::Disconnected { expiry_s }
+        } else {
+            End::DisconnectedWithWill { expiry_s }
+        }
     }
 
     /// Queues acknowledgements and sets the next deadline unless `step` failed. Returns `step`.

@@ -4,8 +4,7 @@
 //! The window begins small, and is then as large as the number of acknowledgements in a quarter of the keep alive. It doubles for a
 //! client that acknowledges nothing, because that client may wait for a whole batch.
 
-use super::Connection;
-use crate::session::now_ms;
+use crate::session::Output;
 
 /// The smallest window has this many messages for each second of the keep alive, and at least `FLOOR_MIN`.
 const FLOOR_PER_S: u32 = 5;
@@ -32,7 +31,7 @@ pub(super) fn floor(keep_alive_s: u32) -> u16 {
 }
 
 impl Pacing {
-    fn new(keep_alive_s: u32, now_ms: u64) -> Self {
+    pub(super) fn new(keep_alive_s: u32, now_ms: u64) -> Self {
         Self {
             floor: floor(keep_alive_s),
             window: floor(keep_alive_s),
@@ -68,36 +67,23 @@ impl Pacing {
         self.due_ms = now_ms + wait_ms;
         Some(self.window)
     }
-}
 
-impl Connection {
-    /// Call when the client has filled its smallest window.
-    pub(super) fn begin_pacing(&mut self) {
-        let pacing = Pacing::new(self.keep_alive_s.into(), self.worker.wheel.now_ms());
-        self.rare.get_or_insert_default().pacing = Some(Box::new(pacing));
+    pub(super) fn due_ms(&self) -> u64 {
+        self.due_ms
     }
 
-    pub(super) fn pacing_due_ms(&self) -> Option<u64> {
-        Some(self.rare.as_ref()?.pacing.as_ref()?.due_ms)
-    }
-
-    /// Ends the period if it is due at this time of the worker's clock.
-    pub(super) fn adapt_pace(&mut self, worker_ms: u64) {
-        let Some(rare) = &mut self.rare else { return };
-        let Some(pacing) = rare.pacing.as_mut().filter(|one| one.due_ms <= worker_ms) else {
-            return;
+    /// Ends the period that is due at this time of the worker's clock, and sets the window. Returns whether the client still needs
+    /// more than the smallest one.
+    pub(super) fn adapt(&mut self, output: &mut Output, worker_ms: u64) -> bool {
+        let Some(window) = self.end_period(output.counts().1, worker_ms) else {
+            output.begin_pace(self.floor);
+            return false;
         };
-        let mut output = self.session.output().lock();
-        if let Some(window) = pacing.end_period(output.counts().1, worker_ms) {
-            if !output.set_pace(window) && !pacing.has_acknowledged {
-                // The whole window is open. The first acknowledgement begins the next period.
-                pacing.due_ms = u64::MAX;
-            }
-        } else {
-            output.begin_pace(pacing.floor);
-            rare.pacing = None;
+        if !output.set_pace(window) && !self.has_acknowledged {
+            // The whole window is open. The first acknowledgement begins the next period.
+            self.due_ms = u64::MAX;
         }
-        output.flush(now_ms(), self.worker.shared.cluster().lease().held());
+        true
     }
 }
 

@@ -19,7 +19,8 @@ use futures::FutureExt as _;
 use super::close::end::reason_of;
 use super::handshake::admit::Admitted;
 use super::handshake::arrival::Arrival;
-use super::{Connection, End, access, will};
+use super::requests::{Answer, Responder};
+use super::{Client, End, access, will};
 use crate::notices::Cause;
 use crate::router::{qos_from, topic_from};
 use crate::session::Session;
@@ -44,53 +45,6 @@ pub(super) fn is_offered(shared: &Shared, method: &ByteStr) -> bool {
         && shared.cluster().feature_level() >= FeatureLevel::WILL_CHANGES
 }
 
-impl Connection {
-    pub(super) fn handle_auth(&mut self, auth: &Auth) -> Result<(), End> {
-        let renewal = self.rare.as_ref().and_then(|rare| rare.renewal.clone());
-        let method = auth
-            .properties
-            .auth_method()
-            .filter(|method| method.as_str() == METHOD);
-        // [MQTT-4.12.0-7], [MQTT-4.12.1-1]
-        let (Some(renewal), Some(method), ReasonCode::ReAuthenticate) =
-            (renewal, method, auth.reason)
-        else {
-            return Err(End::Refused(ReasonCode::ProtocolError));
-        };
-        // [MQTT-4.12.0-5]
-        let properties = [Property::AuthMethod(method.compact())]
-            .into_iter()
-            .collect();
-        let success = Packet::Auth(Auth {
-            reason: ReasonCode::Success,
-            properties,
-        });
-        let (shared, session) = (Arc::clone(&self.worker.shared), Arc::clone(&self.session));
-        let (epoch, responder) = (self.epoch, self.responder());
-        // Copy it, so that the request does not hold the whole packet.
-        let token = auth
-            .properties
-            .auth_data()
-            .map(|data| data.to_vec())
-            .unwrap_or_default();
-        self.limit_rate(token.len());
-        let answer = async move {
-            // [MQTT-4.12.1-2]: an error ends the connection.
-            let identity = renewal.verify(&shared, &session, &token).await?;
-            let subject = renewal
-                .apply(&shared, &session, identity, epoch)
-                .ok_or(ReasonCode::NotAuthorized)?;
-            renewal.judge_will(&shared, &subject, epoch).await?;
-            responder
-                .respond(|output| output.send(&success))
-                .await
-                .map(|()| Vec::new())
-        };
-        self.await_answer(answer.boxed_local());
-        Ok(())
-    }
-}
-
 impl Renewal {
     pub(super) fn new(arrival: &Arrival, admitted: &Admitted) -> Option<Rc<Self>> {
         admitted.connect.properties.auth_method()?;
@@ -105,6 +59,54 @@ impl Renewal {
             certificate: arrival.certificate().as_deref().map(Into::into),
             will: RefCell::new(will),
         }))
+    }
+
+    /// Handles AUTH. The answer renews the token.
+    pub(super) fn handle_auth(
+        self: Rc<Self>,
+        client: Client<'_>,
+        auth: &Auth,
+    ) -> Result<Answer, End> {
+        let method = auth
+            .properties
+            .auth_method()
+            .filter(|method| method.as_str() == METHOD);
+        // [MQTT-4.12.0-7], [MQTT-4.12.1-1]
+        let (Some(method), ReasonCode::ReAuthenticate) = (method, auth.reason) else {
+            return Err(End::Refused(ReasonCode::ProtocolError));
+        };
+        // [MQTT-4.12.0-5]
+        let properties = [Property::AuthMethod(method.compact())]
+            .into_iter()
+            .collect();
+        let success = Packet::Auth(Auth {
+            reason: ReasonCode::Success,
+            properties,
+        });
+        let (shared, session) = (
+            Arc::clone(&client.worker.shared),
+            Arc::clone(client.session),
+        );
+        let (epoch, responder) = (client.epoch, Responder::to(client));
+        // Copy it, so that the request does not hold the whole packet.
+        let token = auth
+            .properties
+            .auth_data()
+            .map(|data| data.to_vec())
+            .unwrap_or_default();
+        let answer = async move {
+            // [MQTT-4.12.1-2]: an error ends the connection.
+            let identity = self.verify(&shared, &session, &token).await?;
+            let subject = self
+                .apply(&shared, &session, identity, epoch)
+                .ok_or(ReasonCode::NotAuthorized)?;
+            self.judge_will(&shared, &subject, epoch).await?;
+            responder
+                .respond(|output| output.send(&success))
+                .await
+                .map(|()| Vec::new())
+        };
+        Ok(answer.boxed_local())
     }
 
     /// Logs why a token is refused.

@@ -22,10 +22,10 @@ pub use user_sessions::UserSessions;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_auth::Authenticator;
+use flotte_cluster::clients::publisher::limits::CLOSE_WAIT;
 use flotte_cluster::handle::{Cluster, Opened, Refused};
 use flotte_cluster::wire::Close;
 use flotte_config::Config;
@@ -40,9 +40,6 @@ use crate::notices::dollar_topics::DollarWarnings;
 use crate::notices::{Cause, Notices};
 use crate::router::{AckTarget, Completion, Router};
 use crate::session::{Limits, Registry, Session};
-
-/// The longest time that a Close waits for the client's publishes to be routed.
-const ROUTING_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The state that all workers share.
 pub struct Shared {
@@ -108,7 +105,7 @@ impl Shared {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let shared = Arc::clone(self);
         tokio::spawn(async move {
-            let _ = tokio::time::timeout(ROUTING_WAIT_MAX, enqueued).await;
+            let _ = tokio::time::timeout(CLOSE_WAIT, enqueued).await;
             let _ = shared.cluster().close(close).await;
             shared.closing.fetch_sub(1, Ordering::AcqRel);
         })

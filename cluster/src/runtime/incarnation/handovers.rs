@@ -1,69 +1,127 @@
-//! The publishes that a closed connection leaves in flight. The answer to a kick waits for them, and so does CONNACK.
-//! Otherwise a client that publishes and reconnects at once would overtake its own messages, and the fences would drop them.
+//! What the connections of a client have left in flight at this node. The answer to a kick waits for it or reports it. Otherwise a
+//! client that publishes and reconnects at once would overtake its own messages, and the fences would drop them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_process::task::Tasks;
-use flotte_cluster_steps::clients::open::KICK_WAIT;
+use flotte_cluster_steps::clients::publisher::limits::{HANDOVER_KEPT, HANDOVER_WAIT};
+use flotte_proto::KickResponse;
 use futures::future::{BoxFuture, FutureExt, WeakShared, join_all};
 use parking_lot::Mutex;
 
-/// The items of the last second, by client, and the oldest first.
+/// Has an entry for each client with something in flight.
 pub struct Handovers {
-    items: Arc<Mutex<HashMap<Bytes, VecDeque<Item>>>>,
+    clients: Clients,
     tasks: Tasks,
 }
 
-/// Publishes in flight. A task owns the future, because it can refer to the incarnation.
-type Item = WeakShared<BoxFuture<'static, ()>>;
+#[derive(Clone, Default)]
+struct Clients(Arc<Mutex<HashMap<Bytes, Left>>>);
+
+#[derive(Default)]
+struct Left {
+    /// The publishes of the connections that have closed within [`HANDOVER_KEPT`], the oldest first. A task owns each future, because
+    /// it can refer to the incarnation.
+    enqueued: VecDeque<WeakShared<BoxFuture<'static, ()>>>,
+    /// The number of [`Uncommitted`].
+    uncommitted: u32,
+    /// Those of them that are stuck.
+    stuck: u32,
+}
+
+/// Stands for a connection that has acknowledged messages before their commit. Drop it when the connection is closed and they are
+/// committed.
+pub struct Uncommitted {
+    clients: Clients,
+    client: Bytes,
+    is_stuck: bool,
+}
 
 impl Handovers {
     pub fn new(tasks: Tasks) -> Self {
-        Self {
-            items: Arc::default(),
-            tasks,
-        }
+        let clients = Clients::default();
+        Self { clients, tasks }
     }
 
     /// `enqueued` runs only if somebody waits for it.
     pub fn add(&self, client: Bytes, enqueued: BoxFuture<'static, ()>) {
-        let enqueued = enqueued.shared();
+        let (enqueued, clients) = (enqueued.shared(), self.clients.clone());
         let weak = enqueued.downgrade().expect("it has not run yet");
-        let all = Arc::clone(&self.items);
-        all.lock()
-            .entry(client.clone())
-            .or_default()
-            .push_back(weak);
+        clients.change(&client, |left| left.enqueued.push_back(weak));
         self.tasks.spawn(async move {
-            tokio::time::sleep(2 * KICK_WAIT).await;
+            tokio::time::sleep(HANDOVER_KEPT).await;
             drop(enqueued);
-            let mut all = all.lock();
-            match all.get_mut(&client) {
-                Some(items) if items.len() > 1 => drop(items.pop_front()),
-                _ => drop(all.remove(&client)),
-            }
-            if all.is_empty() {
-                all.shrink_to_fit();
-            }
+            clients.change(&client, |left| drop(left.enqueued.pop_front()));
         });
     }
 
-    /// Tells whether [`Handovers::finish`] has seen the end of all publishes of a client.
-    pub fn is_finished(&self, client: &[u8]) -> bool {
-        let items = self.items.lock().get(client).cloned().unwrap_or_default();
-        items
-            .iter()
-            .filter_map(WeakShared::upgrade)
-            .all(|item| item.peek().is_some())
+    pub fn hold_uncommitted(&self, client: Bytes) -> Uncommitted {
+        self.clients.change(&client, |left| left.uncommitted += 1);
+        Uncommitted {
+            clients: self.clients.clone(),
+            client,
+            is_stuck: false,
+        }
     }
 
     /// Waits for the publishes of a client. Gives up in time for the answer to a kick.
     pub async fn finish(&self, client: &[u8]) {
-        let items = self.items.lock().get(client).cloned().unwrap_or_default();
-        let all = join_all(items.iter().filter_map(WeakShared::upgrade));
-        let _ = tokio::time::timeout(KICK_WAIT * 4 / 5, all).await;
+        let enqueued = self.clients.read(client, |left| left.enqueued.clone());
+        let all = join_all(enqueued.iter().filter_map(WeakShared::upgrade));
+        let _ = tokio::time::timeout(HANDOVER_WAIT, all).await;
+    }
+
+    /// Tells whether [`Handovers::finish`] has seen the end of all publishes of a client.
+    pub fn is_finished(&self, client: &[u8]) -> bool {
+        let enqueued = self.clients.read(client, |left| left.enqueued.clone());
+        let mut all = enqueued.iter().filter_map(WeakShared::upgrade);
+        all.all(|one| one.peek().is_some())
+    }
+
+    /// Tells the node that has sent a kick about the client's uncommitted messages.
+    pub fn answer(&self, client: &[u8]) -> KickResponse {
+        self.clients.read(client, |left| KickResponse {
+            uncommitted: left.uncommitted > 0,
+            stuck: left.stuck > 0,
+        })
+    }
+}
+
+impl Clients {
+    fn read<T: Default>(&self, client: &[u8], read: impl FnOnce(&Left) -> T) -> T {
+        self.0.lock().get(client).map(read).unwrap_or_default()
+    }
+
+    fn change(&self, client: &Bytes, change: impl FnOnce(&mut Left)) {
+        let mut all = self.0.lock();
+        let left = all.entry(client.clone()).or_default();
+        change(left);
+        if left.enqueued.is_empty() && left.uncommitted == 0 {
+            all.remove(client);
+            if all.is_empty() {
+                all.shrink_to_fit();
+            }
+        }
+    }
+}
+
+impl Uncommitted {
+    /// Tells other nodes not to wait for these messages any longer.
+    pub fn set_stuck(&mut self) {
+        if !std::mem::replace(&mut self.is_stuck, true) {
+            self.clients.change(&self.client, |left| left.stuck += 1);
+        }
+    }
+}
+
+impl Drop for Uncommitted {
+    fn drop(&mut self) {
+        self.clients.change(&self.client, |left| {
+            left.uncommitted -= 1;
+            left.stuck -= u32::from(self.is_stuck);
+        });
     }
 }
 
@@ -82,9 +140,26 @@ mod tests {
         handovers.finish(b"other").await;
         assert!(began.elapsed().is_zero());
         handovers.finish(b"c").await;
-        assert!((KICK_WAIT / 2..KICK_WAIT).contains(&began.elapsed()));
+        assert_eq!(began.elapsed(), HANDOVER_WAIT);
         assert!(!handovers.is_finished(b"c") && handovers.is_finished(b"other"));
-        tokio::time::sleep(2 * KICK_WAIT).await;
-        assert!(handovers.items.lock().is_empty());
+        tokio::time::sleep(HANDOVER_KEPT).await;
+        assert!(handovers.clients.0.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_kick_reports_uncommitted_messages_until_the_last_connection_has_none() {
+        let handovers = Handovers::new(Tasks::new(CancellationToken::new()));
+        let told = |client| {
+            let answer = handovers.answer(client);
+            (answer.uncommitted, answer.stuck)
+        };
+        let [mut first, second] = ["c"; 2].map(|one| handovers.hold_uncommitted(one.into()));
+        assert_eq!([told(b"c"), told(b"d")], [(true, false), (false, false)]);
+        first.set_stuck();
+        assert_eq!(told(b"c"), (true, true));
+        drop(first);
+        assert_eq!(told(b"c"), (true, false));
+        drop(second);
+        assert!(handovers.clients.0.lock().is_empty());
     }
 }

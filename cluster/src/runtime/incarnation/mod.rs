@@ -41,10 +41,6 @@ pub struct Incarnation {
     /// The barrier at which a replay waits for the `routings` of all nodes.
     pub routed: Barriers,
     pub routings: Routings,
-    /// One for each connection that has acknowledged messages early, until it is closed and they are committed.
-    pub uncommitted: Routings,
-    /// Those of them for which no other node should wait any longer.
-    pub stuck: Routings,
     pub reads: Reads,
     pub kicks: Arc<Kicker>,
     /// Retained messages that are sent in parts.

@@ -9,8 +9,8 @@ use super::state::GroupState;
 use crate::client_topics::ClientTopics;
 use crate::fences::FENCED_MS;
 
-/// Half the time that a CONNECT waits for the previous connection.
-const HANDOVER_MS: u64 = 250;
+/// A CONNECT within this time after a Close with unsettled publishes waits for the handover.
+pub const HANDOVER_MS: u64 = 250;
 
 /// A topic that it reports by mistake only takes the slower way.
 pub type OrderedTopics = ClientTopics<16_384>;

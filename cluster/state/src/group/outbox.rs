@@ -36,7 +36,7 @@ pub struct Held {
 /// How long a will waits for the report of the previous owner. That node may be frozen or cut off.
 pub const UNHEARD_MS: u64 = 2_000;
 /// How long the node of a reconnected client has to publish its messages. The node finishes sooner unless it fails.
-const RETURNED_MS: u64 = 10_000;
+pub const RETURNED_MS: u64 = 10_000;
 /// The node gets one extra millisecond for this many bytes of payload.
 const PUBLISHED_PER_MS: u64 = 1 << 10;
 

@@ -18,6 +18,7 @@ pub mod open;
 pub mod outbox;
 pub mod outgrown;
 pub mod payloads;
+pub mod publisher;
 pub mod remote;
 pub mod spilling;
 #[cfg(test)]

@@ -14,8 +14,6 @@ use crate::refused::Refused;
 const CONTEST: Duration = Duration::from_secs(2);
 /// If an Open takes this long, its node looks for the newest epoch while that still counts.
 pub const LOOK_AFTER: Duration = Duration::from_secs(1);
-/// How long CONNACK waits for the previous connection to close. After that, the epoch fences the previous connection.
-pub const KICK_WAIT: Duration = Duration::from_millis(500);
 
 /// The arrival time of a CONNECT, and the highest epoch that this node had seen by then. Higher epochs are newer connections.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +39,7 @@ pub enum Order {
     Propose,
     Refuse(Refused),
     /// Start the kicks, even if the CONNECT is no longer wanted: the Open has already displaced the previous connection. Wait up
-    /// to [`KICK_WAIT`] for the kick of the `connection`. `session` is for another node that holds only the session.
+    /// to [`KICK_WAIT`](super::publisher::limits::KICK_WAIT) for the kick of the `connection`. `session` is for another node that holds only the session.
     Accept {
         connection: Option<Kick>,
         session: Option<Kick>,

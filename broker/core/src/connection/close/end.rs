@@ -2,6 +2,7 @@
 
 use flotte_cluster::handle::Refused;
 use flotte_mqtt::reason::ReasonCode;
+use flotte_transport::{LayerError, Socket};
 
 use crate::notices::Cause;
 
@@ -32,6 +33,14 @@ pub enum End {
     Moved,
     /// The node's incarnation has ended, and the cluster already knows.
     Reset,
+}
+
+/// An [`End`] in words, for the events of a client.
+pub(in crate::connection) struct Explanation {
+    pub(in crate::connection) reason: &'static str,
+    /// The name of the reason in EMQX.
+    pub(in crate::connection) emqx_reason: &'static str,
+    pub(in crate::connection) text: String,
 }
 
 /// The reason code for a client whose request the cluster rejected.
@@ -109,5 +118,49 @@ impl End {
             | End::Lost
             | End::Unreadable(_) => return None,
         })
+    }
+
+    /// `is_blocked` tells whether the socket was full, and `silence_max_ms` is the keep-alive timeout.
+    #[rustfmt::skip]
+    pub(super) fn explain(&self, socket: &Socket, is_blocked: bool, silence_max_ms: u64) -> Explanation {
+        use ReasonCode as R;
+        let of = |reason, emqx_reason, text| Explanation { reason, emqx_reason, text };
+        let (reason, emqx_reason, text) = match *self {
+            End::Disconnected { .. } => ("client", "normal", "the client sent DISCONNECT"),
+            End::DisconnectedWithWill { .. } => ("client_with_will", "normal", "the client sent a DISCONNECT that keeps its will"),
+            End::Lost => match socket.failure() {
+                Some(LayerError::Tls(why) | LayerError::WebSocket(why)) => {
+                    return of("lost", "tcp_closed", format!("the connection broke: {why}"));
+                }
+                None => ("lost", "tcp_closed", "the connection closed without DISCONNECT"),
+            },
+            End::TakenOver => {
+                ("taken_over", "takenover", "another connection has the same client identifier, or the session was purged")
+            }
+            End::Moved => ("moved", "use_another_server", "the node sent the client to another node, to drain or to rebalance"),
+            End::Reset => ("reset", "internal_error", "the cluster declared the node down, and the node closed all connections"),
+            End::Refused(code) | End::SentAway(code) | End::Unreadable(code) => match code {
+                R::KeepAliveTimeout if is_blocked => ("keep_alive", "keepalive_timeout", "the client stopped reading"),
+                R::KeepAliveTimeout => {
+                    let seconds = silence_max_ms as f64 / 1_000.0;
+                    let text = format!("the client sent nothing for {seconds} s, one and a half times its keep alive");
+                    return of("keep_alive", "keepalive_timeout", text);
+                }
+                R::AdministrativeAction => ("kicked", "kicked", "an operator closed the connection"),
+                R::Banned => ("banned", "banned", "an operator banned the client"),
+                R::MaximumConnectTime => ("login_expired", "expired", "the login has expired"),
+                R::NotAuthorized if matches!(self, End::Refused(_)) => {
+                    ("not_authorized", "not_authorized", "a publish was refused, and `mqtt.acl_refused` is \"disconnect\"")
+                }
+                R::NotAuthorized => {
+                    ("not_authorized", "not_authorized", "the login, the certificate or the client identifier is no longer allowed")
+                }
+                R::UseAnotherServer => ("sent_away", "use_another_server", "the node did not reach the other nodes in time"),
+                R::ImplementationSpecificError => ("sent_away", "internal_error", "the cluster did not accept a publish in time"),
+                R::QuotaExceeded => ("quota", "quota_exceeded", "the client did not read its answers or left a message open, or the disk is full"),
+                _ => return of("protocol", "protocol_error", format!("the client broke a rule of MQTT or a limit: {}", code.name())),
+            },
+        };
+        of(reason, emqx_reason, text.to_owned())
     }
 }

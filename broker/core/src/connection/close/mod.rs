@@ -6,6 +6,8 @@ pub(super) mod unread;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use flotte_cluster::clients::publisher::limits::IN_FLIGHT_MS;
+use flotte_cluster::clients::publisher::{Groups, InFlight, Scope};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::Close;
 use flotte_mqtt::packet::Disconnect;
@@ -19,16 +21,14 @@ use tokio::task::JoinHandle;
 use tracing::{Instrument as _, debug};
 
 use super::guard::ConnectionGuard;
-use super::publish::orphaned::Orphans;
+use super::publish::flush_groups;
+use super::publish::orphaned::{Orphans, route_later};
 use super::{Connection, End};
 use crate::activity::Direction;
 use crate::drain;
 use crate::metrics::Count;
 use crate::notices::Cause;
 use crate::session::{Wake, flush_dirty, now_ms};
-
-/// Ordered QoS 0 has no acknowledgement, so it counts as in flight for this long after the last packet.
-const IN_FLIGHT_MS: u64 = 1_000;
 
 impl Connection {
     /// Closes the connection. If thousands of clients have gone at once, their closes are spread over the worker's turns.
@@ -93,22 +93,23 @@ impl Connection {
         {
             self.session.set_outlives_connection(expiry > 0);
         }
-        let is_committed = self.leave_early_acks();
-        let is_settled = is_committed
-            && self.waiting.is_empty()
-            && !shared.cluster().is_routing_qos0(&self.session.client)
-            && self.session.inbound().lock().is_settled()
-            && !self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
-        let routed = self.leave_waiting(&end);
-        self.hand_over(routed.clone());
+        let (in_flight, orphans) = self.end_publishes(&end);
+        if !in_flight.is_settled(Scope::Handover) {
+            let enqueued = self.enqueued(in_flight.unflushed, orphans.clone());
+            shared
+                .cluster()
+                .hand_over(self.session.client.as_bytes().clone(), enqueued);
+        }
         // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {
             requests.close(&shared.router);
         }
         shared.router.feed(&self.session);
-        self.note_end(&end);
+        let why = end.explain(&self.socket, self.blocked, self.timeouts.silence_max_ms());
+        let port = self.counted.as_ref().map_or(0, ConnectionGuard::port);
+        self.client().note_end(&why, port);
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
-        let commit = self.commit_end(&end, routed, is_settled);
+        let commit = self.commit_end(&end, why.reason, &in_flight, orphans);
         self.close_socket(&end, commit);
         if self.session.epoch() == self.epoch {
             self.session.inbound().lock().disconnect();
@@ -121,45 +122,52 @@ impl Connection {
         }
     }
 
-    /// Lets the client's next connection wait for the publishes that nobody will repeat.
-    fn hand_over(&self, routed: Option<Orphans>) {
-        let is_recent = self.worker.wheel.now_ms() < self.last_read_ms + IN_FLIGHT_MS;
-        let has_ordered_qos0 = self.rare.as_ref().is_some_and(|rare| rare.has_ordered_qos0);
-        if routed.is_some() || is_recent && has_ordered_qos0 || self.routings().is_some() {
-            let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
-            cluster.hand_over(client.clone(), self.enqueued(routed));
-        }
+    /// Hands the waiting publishes to a task, and returns all that is in flight.
+    fn end_publishes(&mut self, end: &End) -> (InFlight, Option<Orphans>) {
+        let shared = &self.worker.shared;
+        let early_acks = self.rare.as_mut().and_then(|rare| rare.early_acks.take());
+        let is_committed = early_acks.is_none_or(|all| all.close(shared));
+        let is_resumed = *end == End::TakenOver || self.session.is_resumable();
+        let own = self.publisher.handle_end(is_resumed);
+        let orphans = route_later(
+            &self.worker,
+            std::mem::take(&mut self.publisher),
+            self.version,
+        );
+        let in_flight = InFlight {
+            has_orphans: orphans.is_some(),
+            is_recent: self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
+            is_uncommitted: !is_committed || !self.session.inbound().lock().is_settled(),
+            retained: shared.cluster().retained_in_flight(&self.session.client),
+            ..own
+        };
+        (in_flight, orphans)
     }
 
-    /// The client's retained messages on their way. Its will may come from another node, and must not pass them (P6).
-    fn routings(&self) -> Option<BoxFuture<'static, ()>> {
-        self.worker
-            .shared
-            .cluster()
-            .routings_of(&self.session.client)
-    }
-
-    /// Resolves when the session groups have the publishes of this connection, and all nodes its retained messages.
-    fn enqueued(&self, routed: Option<Orphans>) -> BoxFuture<'static, ()> {
+    /// Resolves when the session groups have the publishes of this connection, and all nodes its retained messages. Its will may come
+    /// from another node, and must not pass those (P6).
+    fn enqueued(&self, mut groups: Groups, orphans: Option<Orphans>) -> BoxFuture<'static, ()> {
         let (router, client) = (
             self.worker.shared.router.clone(),
             self.session.client.clone(),
         );
-        let (mut groups, routings) = (self.unflushed(), self.routings());
+        let routings = router.cluster().routings_of(&client);
         Box::pin(async move {
-            if let Some(routed) = routed {
-                groups.add(routed.await);
+            if let Some(orphans) = orphans {
+                groups.add(orphans.await);
             }
-            let _ = groups.flush(router, client).await;
+            let _ = flush_groups(groups, router, client).await;
             OptionFuture::from(routings).await;
         })
     }
 
+    /// `reason` is for the presence event.
     fn commit_end(
         &self,
         end: &End,
-        routed: Option<Orphans>,
-        is_settled: bool,
+        reason: &str,
+        in_flight: &InFlight,
+        orphans: Option<Orphans>,
     ) -> Option<JoinHandle<()>> {
         let shared = &self.worker.shared;
         // Until all nodes support deferred wills, a moved client's will is dropped and other wills are published at once.
@@ -187,21 +195,24 @@ impl Connection {
             expiry_s,
             will_after_s,
             sent_end: self.end_stored(),
-            unsettled: !is_settled,
+            unsettled: !in_flight.is_settled(Scope::Fence),
             ended_index: 0,
             ended_ms: 0,
-            reason: self.presence_reason(end),
+            reason: shared.config.sys.presence.then(|| reason.to_owned()),
         };
         let may_fire = !discard_will && will_after_s.is_none();
-        // A group stores no QoS 2 publish for a session that has ended.
-        let ends_stored = expiry_s == Some(0) && self.session.is_durable();
-        let is_in_flight = routed.is_some() || !is_settled && !self.unflushed().is_empty();
-        let could_pass =
-            is_in_flight && *end != End::TakenOver || !is_settled && self.routings().is_some();
-        if !(may_fire && could_pass || ends_stored && routed.is_some()) {
+        let will = match end {
+            End::TakenOver => Scope::WillAfterTakeover,
+            _ => Scope::Will,
+        };
+        let ends_session = expiry_s == Some(0) && self.session.is_durable();
+        let must_wait = may_fire && !in_flight.is_settled(will)
+            || ends_session && !in_flight.is_settled(Scope::SessionEnd);
+        if !must_wait {
             return Some(shared.commit_close(close));
         }
-        Some(shared.commit_close_behind(self.enqueued(routed), close))
+        let enqueued = self.enqueued(in_flight.unflushed, orphans);
+        Some(shared.commit_close_behind(enqueued, close))
     }
 
     /// A stored copy that is written from now on would count as sent, although the client no longer reads. A moved client still does.
@@ -280,7 +291,8 @@ impl Connection {
         if let Some(reason) = reason.filter(|_| !encoded.is_empty()) {
             Count::packets_out(PacketType::Disconnect).add(1);
             let properties = Default::default();
-            self.trace(Direction::Out, &Disconnect { reason, properties }.into());
+            self.client()
+                .trace(Direction::Out, &Disconnect { reason, properties }.into());
         }
         if let (End::Moved, Some(commit)) = (end, commit) {
             let rest = self.take_unread();

@@ -5,22 +5,23 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use flotte_mqtt::QoS;
+use flotte_cluster::clients::publisher::Wait;
+use flotte_cluster::clients::publisher::limits::FINISH_MAX;
 use flotte_mqtt::codec::Decoder;
 use flotte_mqtt::packet::{Disconnect, Packet, Publish};
 use flotte_mqtt::reason::ReasonCode;
+use flotte_mqtt::{PacketType, QoS};
 use flotte_transport::Socket;
 use futures::FutureExt;
 use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, timeout_at};
 
 use crate::connection::input::Input;
+use crate::connection::publish::pending::{poll_outbox, poll_ready};
 use crate::connection::{Connection, End, Worker, read_some};
 use crate::router::count_abandoned;
 use crate::session::{Wake, flush_dirty};
 
-/// How long the last publishes may take. The client's next CONNECT waits 500 ms for them and for the handover.
-const FINISH_MAX: Duration = Duration::from_millis(250);
 /// The other connections of the worker run after this time.
 const TURN: Duration = Duration::from_millis(1);
 
@@ -70,44 +71,45 @@ impl Connection {
             // A later packet may use its topic alias.
             return self.may_finish() && self.take_topic(&mut publish).is_ok();
         }
-        if timeout_at(deadline, poll_fn(|cx| self.poll_turn(cx))).await != Ok(true) {
+        if timeout_at(deadline, poll_fn(|cx| self.poll_publishable(cx))).await != Ok(true) {
             count_abandoned(1);
             return false;
         }
-        self.last_read_ms = self.worker.wheel.now_ms();
+        self.timeouts.restart_keep_alive(self.worker.wheel.now_ms());
         self.handle_packet(Packet::Publish(publish)).is_ok()
     }
 
     fn may_finish(&mut self) -> bool {
         let is_replaced = self.session.epoch() != self.epoch || self.session.is_ended();
-        !is_replaced
-            && !self.signal.peek().has(Wake::REVOKED)
-            && !self.is_held()
-            && self.is_leased()
+        let held = self
+            .rare
+            .as_ref()
+            .and_then(|rare| rare.backpressure.held_until_ms());
+        !is_replaced && !self.signal.peek().has(Wake::REVOKED) && held.is_none() && self.is_leased()
     }
 
     /// Ready with `true` when the next publish can be handled, and with `false` if it must be dropped.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll_publishable(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         loop {
-            if self.waiting.is_held_back() {
-                self.waiting.leave_to_outbox();
-            }
+            self.publisher.leave_to_outbox();
             if !self.may_finish() {
                 return Poll::Ready(false);
             }
-            let is_done = if self.waiting.is_behind_outbox() {
-                ready!(self.waiting.poll_outbox(cx)).is_ok()
-            } else if self.waiting.is_long() {
-                ready!(self.waiting.poll_routable(cx));
-                self.route_waiting().is_ok()
-            } else if let Some(rare) = &mut self.rare
-                && let Some(full) = &mut rare.full
-            {
-                ready!(full.poll_unpin(cx));
-                rare.full = None;
-                true
-            } else {
-                return Poll::Ready(true);
+            let is_done = match self.publisher.pause(Some(PacketType::Publish)) {
+                Some(Wait::Outbox) => ready!(poll_outbox(&mut self.publisher, cx)).is_ok(),
+                Some(_) => {
+                    ready!(poll_ready(&mut self.publisher, cx));
+                    self.route_waiting().is_ok()
+                }
+                None => {
+                    let rare = self.rare.as_mut();
+                    let Some(capacity) = rare.and_then(|rare| rare.backpressure.poll_capacity(cx))
+                    else {
+                        return Poll::Ready(true);
+                    };
+                    ready!(capacity);
+                    true
+                }
             };
             if !is_done {
                 return Poll::Ready(false);

@@ -2,6 +2,8 @@
 
 mod will_update;
 
+pub(super) use will_update::update_will;
+
 use std::sync::Arc;
 
 use flotte_cluster::level::FeatureLevel;
@@ -9,58 +11,56 @@ use flotte_cluster::wire::{SnOpen, SnTopicId, StoreTopicId, WillOutcome};
 use flotte_config::listener::Config as Listener;
 use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
-use flotte_sn::frame::{Answer, NO_WILL, Request, TopicId};
+use flotte_sn::frame::{Answer, NO_WILL, TopicId};
 use futures::FutureExt as _;
 use metrics::counter;
 
 use super::close::end::reason_of;
 use super::handshake::admit::Admitted;
-use super::{Connection, End, will};
+use super::requests::{self, Responder};
+use super::{Client, End, will};
 use crate::admission::Refusal;
 use crate::notices::Cause;
 use crate::session::Output;
 use crate::state::Shared;
 
-impl Connection {
-    pub(super) fn handle_gateway_request(&mut self, request: Request) -> Result<(), End> {
-        match request {
-            Request::Will(update) => self.handle_will_update(update),
-            Request::TopicId { topic, removed } => self.store_topic_id(&topic, removed),
+/// The answer is the same if the id cannot be stored. It then lasts as long as the connection.
+pub(super) fn store_topic_id(
+    client: Client<'_>,
+    topic: &TopicId,
+    removed: Option<u16>,
+) -> Result<requests::Answer, End> {
+    let (shared, client_id) = (
+        Arc::clone(&client.worker.shared),
+        client.session.client.clone(),
+    );
+    let user = client.session.client_info().ok_or(End::TakenOver)?.username;
+    let command = StoreTopicId {
+        client: client_id.as_bytes().clone(),
+        epoch: client.epoch,
+        topic: Some(SnTopicId {
+            id: topic.id.into(),
+            name: topic.name.as_str().into(),
+            asked: topic.is_asked,
+            preferred: topic.is_preferred,
+        }),
+        removed: removed.map_or(0, u32::from),
+        limits: None,
+    };
+    let (id, responder) = (topic.id, Responder::to(client));
+    let answer = async move {
+        if let Some(why) = commit(&shared, command, user.as_deref()).await? {
+            counter!("flotte_sn_topic_ids_unstored_total").increment(1);
+            let cause = Cause::Unstored(why);
+            shared.notices.log(cause, client_id.as_str(), || "");
         }
-    }
-
-    /// The answer is the same if the id cannot be stored. It then lasts as long as the connection.
-    fn store_topic_id(&mut self, topic: &TopicId, removed: Option<u16>) -> Result<(), End> {
-        let (shared, client) = (Arc::clone(&self.worker.shared), self.session.client.clone());
-        let user = self.session.client_info().ok_or(End::TakenOver)?.username;
-        let command = StoreTopicId {
-            client: client.as_bytes().clone(),
-            epoch: self.epoch,
-            topic: Some(SnTopicId {
-                id: topic.id.into(),
-                name: topic.name.as_str().into(),
-                asked: topic.is_asked,
-                preferred: topic.is_preferred,
-            }),
-            removed: removed.map_or(0, u32::from),
-            limits: None,
+        let send = |output: &mut Output| {
+            output.send_answer(Answer::TopicId(id));
+            Ok(())
         };
-        let (id, responder) = (topic.id, self.responder());
-        let answer = async move {
-            if let Some(why) = commit(&shared, command, user.as_deref()).await? {
-                counter!("flotte_sn_topic_ids_unstored_total").increment(1);
-                let cause = Cause::Unstored(why);
-                shared.notices.log(cause, client.as_str(), || "");
-            }
-            let send = |output: &mut Output| {
-                output.send_answer(Answer::TopicId(id));
-                Ok(())
-            };
-            responder.respond(send).await.map(|()| Vec::new())
-        };
-        self.await_answer(answer.boxed_local());
-        Ok(())
-    }
+        responder.respond(send).await.map(|()| Vec::new())
+    };
+    Ok(answer.boxed_local())
 }
 
 /// What a CONNECT of the gateway does with the will that the session has kept.

@@ -19,55 +19,57 @@ use crate::admission::Refusal;
 use crate::connection::close::end::reason_of;
 use crate::connection::events::{label_of, why_will_is_denied};
 use crate::connection::handshake::admit::Denied;
-use crate::connection::{Connection, End, access, will};
+use crate::connection::requests::{self, Responder};
+use crate::connection::{Client, End, access, will};
 use crate::session::Output;
 use crate::state::Shared;
 
 /// A refused update: the client's return code, and the reason for its events.
 struct Rejected(Code, String);
 
-impl Connection {
-    pub(super) fn handle_will_update(&mut self, update: WillUpdate) -> Result<(), End> {
-        self.limit_rate(update.encoded_len());
-        let counted = self.counted.as_ref();
-        let guard = counted.ok_or(End::Refused(ReasonCode::ProtocolError))?;
-        let (shared, client) = (Arc::clone(&self.worker.shared), self.session.client.clone());
-        let info = self.session.client_info().ok_or(End::TakenOver)?;
-        let subject = self.session.subject();
-        let subject =
-            subject.unwrap_or_else(|| Subject::new(info.username, client, info.address).into());
-        let (part, epoch, responder) = (update.part, self.epoch, self.responder());
-        let change = match part {
-            WillPart::Topic if update.data.is_empty() => Ok(None),
-            WillPart::Topic => will_to(update, &subject, &shared, guard.listener())
-                .map(|will| Some(WillChange::Topic(will))),
-            WillPart::Payload => Ok(Some(WillChange::Payload(update.data))),
+pub(in crate::connection) fn update_will(
+    client: Client<'_>,
+    listener: &Listener,
+    update: WillUpdate,
+) -> Result<requests::Answer, End> {
+    let (shared, id) = (
+        Arc::clone(&client.worker.shared),
+        client.session.client.clone(),
+    );
+    let info = client.session.client_info().ok_or(End::TakenOver)?;
+    let subject = client.session.subject();
+    let subject = subject.unwrap_or_else(|| Subject::new(info.username, id, info.address).into());
+    let (part, epoch, responder) = (update.part, client.epoch, Responder::to(client));
+    let change = match part {
+        WillPart::Topic if update.data.is_empty() => Ok(None),
+        WillPart::Topic => {
+            will_to(update, &subject, &shared, listener).map(|will| Some(WillChange::Topic(will)))
+        }
+        WillPart::Payload => Ok(Some(WillChange::Payload(update.data))),
+    };
+    let answer = async move {
+        let outcome = match change {
+            Ok(change) => commit(&shared, &subject, epoch, change).await?,
+            Err(rejected) => Err(rejected),
         };
-        let answer = async move {
-            let outcome = match change {
-                Ok(change) => commit(&shared, &subject, epoch, change).await?,
-                Err(rejected) => Err(rejected),
-            };
-            let (code, event) = match outcome {
-                Ok(()) => (
-                    Code::Accepted,
-                    Event::described(Kind::Will, "changed", "changed its will"),
-                ),
-                Err(Rejected(code, why)) => {
-                    let detail = format!("the will stays as it was: {why}");
-                    (code, Event::described(Kind::Will, "unchanged", &detail))
-                }
-            };
-            shared.record(subject.client.as_str(), &event);
-            let send = |output: &mut Output| {
-                output.send_answer(Answer::Will(part, code));
-                Ok(())
-            };
-            responder.respond(send).await.map(|()| Vec::new())
+        let (code, event) = match outcome {
+            Ok(()) => (
+                Code::Accepted,
+                Event::described(Kind::Will, "changed", "changed its will"),
+            ),
+            Err(Rejected(code, why)) => {
+                let detail = format!("the will stays as it was: {why}");
+                (code, Event::described(Kind::Will, "unchanged", &detail))
+            }
         };
-        self.await_answer(answer.boxed_local());
-        Ok(())
-    }
+        shared.record(subject.client.as_str(), &event);
+        let send = |output: &mut Output| {
+            output.send_answer(Answer::Will(part, code));
+            Ok(())
+        };
+        responder.respond(send).await.map(|()| Vec::new())
+    };
+    Ok(answer.boxed_local())
 }
 
 /// A will to this topic, without a payload.

@@ -31,9 +31,9 @@ use tracing::field::display;
 use tracing::{Span, debug};
 
 use super::input::Input;
-use super::publish::wait_queue::WaitQueue;
+use super::publish::pending::{Pending, Publisher};
+use super::timeouts::Timeouts;
 use super::worker::Accepted;
-use super::worker::timers::Since;
 use super::{Connection, Worker, access, read_some};
 use crate::activity::Direction;
 use crate::admission::Refusal;
@@ -328,15 +328,28 @@ impl Arrival {
         {
             shared.auth.note_renewal(user, hash);
         }
-        let early_acks = super::EarlyAcks::new(&shared, admitted.will.as_ref());
+        let early_acks =
+            super::EarlyAcks::new(&shared, &self.listener.config, admitted.will.as_ref());
+        let ordered_will = admitted
+            .will
+            .as_ref()
+            .filter(|will| crate::outbox::is_ordered(&shared, will.qos));
+        let mut publisher = Publisher::new(
+            ordered_will.map(|will| &will.topic[..]),
+            opened.outbox.map(Pending::Outbox),
+        );
+        publisher.inherit_order(&opened.ordered_topics, opened.older_ordered_topics);
         let mut connection =
             self.connected(admitted, session, opened.epoch, present, decoder, rest);
-        connection.waiting = WaitQueue::behind(opened.outbox);
-        connection.inherit_order(&opened.ordered_topics, opened.older_ordered_topics);
+        connection.publisher = publisher;
         if early_acks.is_some() {
             connection.rare.get_or_insert_default().early_acks = early_acks;
         }
-        connection.resume_replays(replays);
+        if !replays.is_empty() {
+            // A previous connection has left these unfinished.
+            let requests = connection.requests.get_or_insert_default();
+            requests.replay(replays, &shared.router);
+        }
         Some(connection)
     }
 
@@ -459,8 +472,10 @@ impl Arrival {
         let rare = self.rare_state(&admitted);
         let mut input = Input::default();
         input.push(rest);
+        // The gateway watches its own clients, which may sleep for longer.
+        let keep_alive_s = admitted.keep_alive_s * u16::from(!listener.is_sn());
         Connection {
-            last_read_ms: self.worker.wheel.now_ms(),
+            timeouts: Timeouts::new(keep_alive_s, self.worker.wheel.now_ms()),
             worker: self.worker,
             socket: self.socket,
             session,
@@ -471,18 +486,12 @@ impl Arrival {
             version,
             epoch,
             max_qos: shared.config.max_qos(listener),
-            // The gateway watches its own clients, which may sleep for longer.
-            keep_alive_s: admitted.keep_alive_s * u16::from(!listener.is_sn()),
-            ordered_topic: super::FirstTopic::of_will(&shared, admitted.will.as_ref()),
-            unleased_since: Since::NEVER,
             input,
             matches: Default::default(),
             rare,
-            waiting: Default::default(),
-            unacked_since: Since::NEVER,
+            publisher: Default::default(),
             requests: Default::default(),
             blocked: false,
-            has_filled_window: false,
             is_gateway: listener.is_sn(),
         }
     }

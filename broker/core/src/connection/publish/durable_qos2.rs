@@ -3,92 +3,60 @@
 
 use std::sync::Arc;
 
+use flotte_cluster::clients::publisher::Qos2Committed;
 use flotte_cluster::handle::{Cluster, Progress, PublishAttempt, Refused, StoredPublish};
-use flotte_cluster::wire::{OutboxMessage, Retain, RetainResult};
-use flotte_mqtt::packet::{PubComp, Publish};
+use flotte_cluster::wire::{OutboxMessage, Retain};
+use flotte_mqtt::QoS;
+use flotte_mqtt::packet::Publish;
 use flotte_mqtt::property::Property;
-use flotte_mqtt::reason::ReasonCode;
-use flotte_mqtt::{PacketId, QoS};
 use flotte_otlp::{Outcome, Store};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use crate::connection::{Connection, End};
+use crate::connection::Client;
 use crate::router::{Outgoing, encode_properties};
-use crate::session::now_ms;
+use crate::session::{Durable, now_ms};
 
-/// The result of committing a publish.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Qos2Committed {
-    pub(super) stored: StoredPublish,
-    /// The meta index and result of retaining the message.
-    pub(super) retained: Option<(u64, RetainResult)>,
+/// Frees the packet id of a new QoS 2 message, if a recovered or restored session still holds that id. The session has missed
+/// its PUBREL, as does a bridge whose remote broker has lost its session. A repeat would have the DUP flag [MQTT-3.3.1-1], so
+/// this message must not be dropped as one.
+#[inline]
+pub(super) fn free_stale_id(client: Client<'_>, publish: &Publish) {
+    let Client {
+        worker, session, ..
+    } = client;
+    if publish.qos == QoS::ExactlyOnce
+        && !publish.dup
+        && let Some(id) = publish.packet_id
+        && let Some(stored) = session.stored()
+        && (stored.session().is_recovered() || worker.shared.bridges.own(&session.client))
+    {
+        let mut inbound = session.inbound().lock();
+        if inbound.is_inherited(id) {
+            inbound.handle_pubrel(id);
+            drop(inbound);
+            stored.session().release_stale(id.value());
+        }
+    }
 }
 
-/// Resolves when a publish is committed.
-pub(super) type Qos2Commit = BoxFuture<'static, Result<Qos2Committed, Refused>>;
-
-impl Connection {
-    /// Frees the packet id of a new QoS 2 message, if a recovered or restored session still holds that id. The session has missed
-    /// its PUBREL, as does a bridge whose remote broker has lost its session. A repeat would have the DUP flag [MQTT-3.3.1-1], so
-    /// this message must not be dropped as one.
-    pub(super) fn free_stale_id(&self, publish: &Publish) {
-        if publish.qos == QoS::ExactlyOnce
-            && !publish.dup
-            && let Some(id) = publish.packet_id
-            && let Some(stored) = self.session.stored()
-            && (stored.session().is_recovered()
-                || self.worker.shared.bridges.own(&self.session.client))
-        {
-            let mut inbound = self.session.inbound().lock();
-            if inbound.is_inherited(id) {
-                inbound.handle_pubrel(id);
-                drop(inbound);
-                stored.session().release_stale(id.value());
-            }
-        }
-    }
-
-    /// Commits a QoS 2 publish of a durable session, and then `retain`. Returns `None` for any other publish.
-    pub(super) fn commit_qos2(
-        &mut self,
-        message: &Outgoing,
-        attempt: PublishAttempt,
-        retain: Option<Retain>,
-    ) -> Option<Qos2Commit> {
-        let stored = self
-            .session
-            .stored()
-            .filter(|_| message.qos == QoS::ExactlyOnce)?;
-        let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
-        let span = self.tracer().commit(message, Store::Qos2);
-        let outgoing = outbox_message_of(message);
-        let proposal = stored
-            .session()
-            .store_publish(attempt, outgoing, Arc::clone(&progress));
-        if let Some(capacity) = stored.session().capacity() {
-            self.wait_for_capacity(capacity);
-        }
-        let cluster = self.worker.shared.cluster().clone();
-        let qos2_commit = finish(cluster, proposal, retain, progress).boxed();
-        Some(span.until(qos2_commit, Outcome::of_commit))
-    }
-
-    /// Handles PUBREL for a durable session. The packet id is free only after the cluster has committed the release.
-    pub(in crate::connection) fn release_stored(&mut self, id: PacketId) -> Result<(), End> {
-        let reason = self.session.inbound().lock().handle_pubrel(id);
-        let answer = PubComp::new(id, reason);
-        let stored = self
-            .session
-            .stored()
-            .filter(|_| reason == ReasonCode::Success);
-        let Some(stored) = stored else {
-            return self.answer(&answer.into());
-        };
-        let released = stored.session().release(vec![id.value().into()]);
-        self.answer_after(released, answer.into());
-        Ok(())
-    }
+/// Commits a QoS 2 publish of a durable session, and then `retain`.
+pub(super) fn commit(
+    client: Client<'_>,
+    stored: &Durable,
+    message: &Outgoing,
+    attempt: PublishAttempt,
+    retain: Option<Retain>,
+) -> BoxFuture<'static, Result<Qos2Committed, Refused>> {
+    let shared = &client.worker.shared;
+    let progress = Arc::clone(client.session) as Arc<dyn Progress>;
+    let span = shared.router.tracer().commit(message, Store::Qos2);
+    let outgoing = outbox_message_of(message);
+    let proposal = stored
+        .session()
+        .store_publish(attempt, outgoing, Arc::clone(&progress));
+    let commit = finish(shared.cluster().clone(), proposal, retain, progress).boxed();
+    span.until(commit, Outcome::of_commit)
 }
 
 async fn finish(

@@ -1,36 +1,37 @@
-//! Handles a client's PUBLISH: checks it, retains it if requested, then routes it in order.
+//! Checks a client's PUBLISH, gives it to the connection's [`Publisher`], and sends the acknowledgements. That step decides when the
+//! message is committed and routed, and `routing` carries it out.
 
-mod acks;
 mod durable_qos2;
 pub(super) mod early_acks;
 pub(super) mod full_disk;
-pub(super) mod ordered;
 pub(super) mod orphaned;
-mod sparkplug;
-pub(super) mod throttle;
-pub(super) mod unflushed;
-pub(super) mod wait_queue;
+pub(super) mod pending;
+mod routing;
 
 use std::sync::Arc;
 
+use flotte_cluster::clients::publisher::{Accepted, Record, TopicOrder};
 use flotte_cluster::handle::{Progress, PublishAttempt};
-use flotte_mqtt::packet::Publish;
+use flotte_mqtt::packet::{PubComp, Publish};
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::session::{Begin, Message, Ticket};
 use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{PacketId, QoS, Version};
-use flotte_otlp::{Outcome, Span, Store, Tracer};
+use flotte_mqtt::{PacketId, QoS};
+use flotte_otlp::Outcome;
+use flotte_sparkplug::topic::Kind;
 use tracing::debug;
 
-use super::events::{DOLLAR_TOPIC, NOT_RETAINED, NOT_TEXT};
-use super::worker::timers::Since;
-use super::{Connection, End};
+use self::full_disk::DiskCheck;
+use self::pending::{Incoming, Pending, Publisher};
+use self::routing::Routing;
+pub(super) use self::routing::flush_groups;
+use super::events::{DOLLAR_TOPIC, NOT_TEXT};
+use super::requests::Responder;
+use super::{Client, Connection, End, access};
 use crate::metrics::Count;
-use crate::router::{AckTarget, Completion, Outgoing, refusal_of_retain, retain_command};
-use crate::session::now_ms;
-use orphaned::Orphans;
-use unflushed::Unflushed;
-use wait_queue::{Verdict, Waiting};
+use crate::router::{DiskVerdict, Outgoing, count_abandoned};
+use crate::session::{Wake, ack_packet, now_ms};
+use crate::sparkplug;
 
 impl Connection {
     pub(super) fn handle_publish(&mut self, mut publish: Publish) -> Result<(), End> {
@@ -42,7 +43,7 @@ impl Connection {
         self.check_capabilities(&publish, &topic)?;
         let samples = &self.worker.samples;
         let timed = samples.arrived(&self.session, publish.qos, publish.packet_id);
-        self.free_stale_id(&publish);
+        durable_qos2::free_stale_id(self.client(), &publish);
         let ticket = match publish.packet_id {
             None => None,
             Some(id) => match self.begin(id, publish.qos)? {
@@ -55,91 +56,255 @@ impl Connection {
             .shared
             .refuses_topic(self.session.client.as_str(), &topic)
         {
-            self.note_refused_publish(&topic, "dollar_topic", || DOLLAR_TOPIC.into());
-            return self.refuse_publish(ticket);
+            self.client()
+                .note_refused_publish(&topic, "dollar_topic", || DOLLAR_TOPIC.into());
+            return access::refuse_publish(self.client(), ticket);
         }
         let topic = self.whole_name(topic)?;
-        let span = self
-            .tracer()
-            .receive(&publish, &topic, &self.session.client);
+        let span =
+            self.worker
+                .shared
+                .router
+                .tracer()
+                .receive(&publish, &topic, &self.session.client);
         if !self.may_publish(&publish, &topic) {
             span.end(Outcome::NotAuthorized);
-            return self.refuse_publish(ticket);
+            return access::refuse_publish(self.client(), ticket);
         }
         if self.is_misdeclared(&publish) {
-            self.note_refused_publish(&topic, "payload_format", || NOT_TEXT.into());
+            self.client()
+                .note_refused_publish(&topic, "payload_format", || NOT_TEXT.into());
             span.end(Outcome::PayloadFormatInvalid);
             if ticket.is_none() {
                 return Err(End::Refused(ReasonCode::PayloadFormatInvalid));
             }
-            self.complete(ticket, ReasonCode::PayloadFormatInvalid);
+            self.client()
+                .complete(ticket, ReasonCode::PayloadFormatInvalid);
             return Ok(());
         }
         let attempt = attempt_of(&publish);
         let mut message = self.outgoing(publish, topic);
         let qos = message.qos;
         span.attach(&mut message.content);
-        if let Some(ticket) = ticket.filter(|_| self.worker.shared.cluster().has_full_disks()) {
-            return self.check_disks(message, attempt, ticket);
+        let publish = Incoming {
+            message,
+            ticket,
+            attempt,
+        };
+        if ticket.is_some() && self.worker.shared.cluster().has_full_disks() {
+            return self.check_disks(publish);
         }
-        let matched = self.accept_publish(message, attempt, ticket);
-        if let (Some(arrived), true) = (timed, matched) {
+        if let (Accepted::Matched, Some(arrived)) = (self.accept_publish(publish), timed) {
             self.worker.samples.routed(qos, arrived);
         }
         Ok(())
     }
 
-    /// Commits, routes or queues a message that has passed all checks. Returns whether it was routed at once, and matched.
-    #[inline]
-    fn accept_publish(
-        &mut self,
-        mut message: Outgoing,
-        attempt: Option<PublishAttempt>,
-        ticket: Option<Ticket>,
-    ) -> bool {
-        if self.worker.shared.config.sparkplug.aware {
-            self.store_sparkplug(&mut message);
+    /// Routes waiting publishes in order, up to the first that must wait longer.
+    pub(super) fn route_waiting(&mut self) -> Result<(), End> {
+        let (publisher, mut routing) = self.routing();
+        while publisher.is_ready() {
+            // After an error the client sends the publish again, perhaps to another node.
+            publisher
+                .handle_ready(&mut routing)
+                .inspect_err(|_| count_abandoned(1))?;
         }
-        let previous = self.previous_early_acks(&message);
-        if message.retain || message.qos == QoS::ExactlyOnce && self.session.is_durable() {
-            self.commit(message, attempt, ticket);
-        } else if self.waiting.is_empty() && previous.is_none() {
-            return self.route(message, ticket);
-        } else {
-            self.waiting.push(Waiting::new(message.compact(), ticket));
+        if self.timeouts.is_publishing() && self.session.inbound().lock().is_settled() {
+            // Only QoS 0 publishes wait, and the oldest is done. No acknowledgement will restart the timeout.
+            self.timeouts.restart_publish(self.worker.wheel.now_ms());
         }
-        if let Some(previous) = previous {
-            self.waiting.delay_last(previous);
-        }
-        if ticket.is_some() {
-            self.worker.shared.cluster().hurry_retained();
-        }
-        self.time_waiting();
-        false
+        Ok(())
     }
 
-    pub(super) fn tracer(&self) -> &Tracer {
-        self.worker.shared.router.tracer()
+    /// Accepts or refuses the publish of a [`DiskCheck`] that has its answer.
+    pub(super) fn finish_disk_check(&mut self, check: DiskCheck) -> Result<(), End> {
+        if !check.publish.message.skips_owner {
+            return full_disk::refuse(self.client(), self.is_bridge(), &check.publish);
+        }
+        self.accept_publish(check.publish);
+        Ok(())
+    }
+
+    /// Handles PUBREL. The packet id of a durable session is free only after the cluster has committed the release.
+    pub(super) fn handle_pubrel(&mut self, id: PacketId) -> Result<(), End> {
+        let reason = self.session.inbound().lock().handle_pubrel(id);
+        let pubcomp = PubComp::new(id, reason).into();
+        let Some(stored) = self
+            .session
+            .stored()
+            .filter(|_| reason == ReasonCode::Success)
+        else {
+            return self.answer(&pubcomp);
+        };
+        let released = stored.session().release(vec![id.value().into()]);
+        let answer = Responder::to(self.client()).answer_after(released, pubcomp);
+        self.requests.get_or_insert_default().push(answer);
+        Ok(())
+    }
+
+    /// Sends the acknowledgements that are ready.
+    pub(super) fn send_acks(&mut self) {
+        // Acknowledge nothing without the lease: another node may have taken over this node's work.
+        if self.stop_timeout_if_settled() || !self.is_leased() {
+            return;
+        }
+        let mut inbound = self.session.inbound().lock();
+        let Some(first) = inbound.poll_ack() else {
+            return;
+        };
+        let mut output = self.session.output().lock();
+        let mut acks = std::iter::once(first).chain(std::iter::from_fn(|| inbound.poll_ack()));
+        let sent = acks.try_for_each(|ack| {
+            self.worker.samples.acknowledged(&self.session, ack.id);
+            output.send(&ack_packet(ack))
+        });
+        if sent.is_err() {
+            // Disconnect, so that the client reconnects and resends its publishes.
+            self.signal.raise(Wake::BROKEN);
+        }
+        if inbound.is_settled() && self.publisher.is_empty() {
+            self.timeouts.stop_publish();
+        } else {
+            self.timeouts.restart_publish(self.worker.wheel.now_ms());
+        }
+    }
+
+    /// Counts a publish or a request of this size, and pauses reading if a rate limit is exceeded or memory is low.
+    pub(super) fn limit_rate(&mut self, bytes: usize) {
+        let admission = &self.worker.shared.admission;
+        if admission.throttles() {
+            let backpressure = &mut self.rare.get_or_insert_default().backpressure;
+            backpressure.limit_rate(admission, bytes, self.worker.wheel.now_ms());
+        } else if let Some(rare) = &mut self.rare {
+            rare.backpressure.lift_rate_limit();
+        }
+    }
+
+    /// Accepts or refuses a publish while some disks are full, or starts a [`DiskCheck`].
+    #[cold]
+    fn check_disks(&mut self, publish: Incoming) -> Result<(), End> {
+        let is_bridge = self.is_bridge();
+        let (
+            _,
+            Routing {
+                client,
+                matches,
+                rare,
+            },
+        ) = self.routing();
+        match full_disk::verdict(client, is_bridge, matches, &publish.message) {
+            DiskVerdict::Enough => _ = self.accept_publish(publish),
+            DiskVerdict::Lacking => return full_disk::refuse(client, is_bridge, &publish),
+            DiskVerdict::OwnerFull(group) => {
+                let backpressure = &mut rare.get_or_insert_default().backpressure;
+                backpressure.await_disk_check(DiskCheck::ask(client, group, publish));
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn accept_publish(&mut self, mut publish: Incoming) -> Accepted {
+        if self.worker.shared.config.sparkplug.aware {
+            self.store_sparkplug(&mut publish.message);
+        }
+        let is_acknowledged = publish.ticket.is_some();
+        let (publisher, mut routing) = self.routing();
+        let accepted = publisher.handle_publish(publish, &mut routing);
+        if accepted == Accepted::Queued {
+            if is_acknowledged {
+                self.worker.shared.cluster().hurry_retained();
+            }
+            self.time_waiting();
+        }
+        accepted
+    }
+
+    /// Queues the record of a Sparkplug birth or death, so that the message itself waits behind it. Other messages are left alone.
+    #[inline(never)]
+    fn store_sparkplug(&mut self, original: &mut Outgoing) {
+        let shared = &self.worker.shared;
+        let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
+        let Some(sparkplug::Record {
+            kind,
+            message,
+            commit,
+        }) = sparkplug::record(shared, original, Some(progress))
+        else {
+            return;
+        };
+        sparkplug::replace_timestamp(&shared.config, &mut original.content);
+        let record = Record {
+            is_routed: kind.is_birth(),
+            is_committed_late: matches!(kind, Kind::NodeBirth | Kind::NodeDeath),
+        };
+        let publish = Incoming {
+            message,
+            ticket: None,
+            attempt: None,
+        };
+        self.publisher
+            .handle_record(publish, record, Pending::Retain(commit));
+    }
+
+    #[inline]
+    fn routing(&mut self) -> (&mut Publisher, Routing<'_>) {
+        let client = Client {
+            worker: &self.worker,
+            session: &self.session,
+            epoch: self.epoch,
+            version: self.version,
+        };
+        let (matches, rare) = (&mut self.matches, &mut self.rare);
+        (
+            &mut self.publisher,
+            Routing {
+                client,
+                matches,
+                rare,
+            },
+        )
+    }
+
+    fn may_publish(&mut self, publish: &Publish, topic: &TopicName) -> bool {
+        if !self.worker.shared.router.acl().is_on() {
+            return true;
+        }
+        let (_, Routing { client, rare, .. }) = self.routing();
+        access::may_publish(
+            client,
+            &mut rare.get_or_insert_default().rights,
+            publish,
+            topic,
+        )
+    }
+
+    fn is_bridge(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.is_bridge)
     }
 
     /// Registers the packet id. Returns `None` for a duplicate, which is acknowledged again but not routed.
     fn begin(&mut self, id: PacketId, qos: QoS) -> Result<Option<Ticket>, End> {
         let mut inbound = self.session.inbound().lock();
-        if inbound.is_settled() && self.waiting.is_empty() {
+        if inbound.is_settled() && self.publisher.is_empty() {
             // Another thread may have sent the last acknowledgement.
-            self.unacked_since = Since::NEVER;
+            self.timeouts.stop_publish();
         }
         let (ticket, begin) = inbound
             .start(id, qos)
             .map_err(|e| End::Refused(e.reason()))?;
-        self.has_filled_window = inbound.is_full();
+        let is_filled = inbound.is_full();
+        if is_filled || self.rare.is_some() {
+            let backpressure = &mut self.rare.get_or_insert_default().backpressure;
+            backpressure.set_window_filled(is_filled);
+        }
         if begin == Begin::Duplicate {
             inbound.complete(ticket, ReasonCode::Success);
             return Ok(None);
         }
         drop(inbound);
-        if !self.unacked_since.is_set() {
-            self.unacked_since = Since::at(self.worker.wheel.now_ms());
+        if !self.timeouts.is_publishing() {
+            self.timeouts.restart_publish(self.worker.wheel.now_ms());
         }
         Ok(Some(ticket))
     }
@@ -200,9 +365,14 @@ impl Connection {
     fn outgoing(&mut self, publish: Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
         let has_sinks = self.worker.shared.cluster().has_sinks();
+        let order = self.publisher.handle_topic(&topic, publish.qos);
+        if order == TopicOrder::Unreported {
+            let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
+            drop(cluster.order_topic(&topic, client, self.epoch));
+        }
         Outgoing {
             content: Message {
-                is_ordered: self.order(&topic, publish.qos),
+                is_ordered: order != TopicOrder::Plain,
                 topic,
                 properties: without_expiry(&publish),
                 payload: publish.payload,
@@ -219,157 +389,6 @@ impl Connection {
             user: has_sinks
                 .then(|| self.session.client_info()?.username)
                 .flatten(),
-        }
-    }
-
-    /// Proposes a message that must be committed before it is routed, and queues it until then.
-    fn commit(
-        &mut self,
-        message: Outgoing,
-        attempt: Option<PublishAttempt>,
-        ticket: Option<Ticket>,
-    ) {
-        let mut message = message.compact();
-        if message.retain {
-            message.routing = self
-                .worker
-                .shared
-                .cluster()
-                .begin_routing(&message.publisher, message.qos);
-        }
-        let refusal = refusal_of_retain(self.version, ticket);
-        let command = message.retain.then(|| retain_command(&message, refusal));
-        let qos2_commit = attempt.and_then(|one| self.commit_qos2(&message, one, command.clone()));
-        if let (Some(ticket), Some(stored), Some(_)) = (ticket, self.session.stored(), &qos2_commit)
-        {
-            self.await_groups(ticket, [stored.session().group()]);
-        }
-        let retain = command.filter(|_| qos2_commit.is_none()).map(|command| {
-            let cluster = self.worker.shared.cluster();
-            let progress = Arc::clone(&self.session) as Arc<dyn Progress>;
-            let span = self.tracer().commit(&message, Store::Retained);
-            let commit = match message.qos {
-                QoS::AtMostOnce => cluster.retain_lazily(command, Some(progress)),
-                _ => cluster.retain(command, Some(progress)),
-            };
-            span.until(commit, Outcome::of_retain)
-        });
-        self.waiting.push(Waiting {
-            retain,
-            qos2_commit,
-            ..Waiting::new(message, ticket)
-        });
-    }
-
-    /// Hands the waiting publishes of a closing connection to a background task.
-    pub(super) fn leave_waiting(&mut self, end: &End) -> Option<Orphans> {
-        let mut queue = std::mem::take(&mut self.waiting);
-        if queue.is_held_back() {
-            queue.leave_to_outbox();
-        }
-        let resumed = matches!(end, End::TakenOver) || self.session.is_resumable();
-        if resumed {
-            // Drop QoS 2 publishes that the cluster cannot deduplicate, because the client will resend them.
-            queue.retain(|waiting| {
-                waiting.message.qos < QoS::ExactlyOnce || waiting.is_stored_qos2()
-            });
-        }
-        self.worker.route_later(queue, self.version)
-    }
-
-    /// Routes waiting publishes in order, up to the first whose commit is still pending.
-    pub(super) fn route_waiting(&mut self) -> Result<(), End> {
-        while let Some(mut waiting) = self.waiting.pop_routable() {
-            match waiting.settle(self.version) {
-                Verdict::Route => drop(self.route(waiting.message, waiting.ticket)),
-                Verdict::Report => self
-                    .waiting
-                    .report_order(waiting, self.worker.shared.cluster()),
-                Verdict::Order => self.begin_order(waiting),
-                Verdict::Skip => self.complete(waiting.ticket, ReasonCode::Success),
-                Verdict::RefusedAgain => self.complete(waiting.ticket, ReasonCode::QuotaExceeded),
-                Verdict::Refused => {
-                    let topic = &waiting.message.topic;
-                    self.note_refused_publish(topic, "retained_quota", || NOT_RETAINED.into());
-                    if let Some(ticket) = waiting.ticket {
-                        let key = waiting.message.dedup_key.as_ref();
-                        let reason = ReasonCode::QuotaExceeded;
-                        self.session.complete_stored(key, None, ticket, reason);
-                    }
-                }
-                // The publish is not acknowledged, so the client resends it, perhaps to another node.
-                Verdict::Failed(refused) => {
-                    crate::router::count_abandoned(1);
-                    return Err(refused.into());
-                }
-            }
-        }
-        if self.unacked_since.is_set() && self.session.inbound().lock().is_settled() {
-            // Only QoS 0 publishes wait, and the oldest is done. No acknowledgement will restart the timeout.
-            self.unacked_since = Since::at(self.worker.wheel.now_ms());
-        }
-        Ok(())
-    }
-
-    /// Routes a message, or makes it the first waiting one. Returns whether it was routed, and matched any subscription.
-    fn route(&mut self, mut message: Outgoing, ticket: Option<Ticket>) -> bool {
-        let router = &self.worker.shared.router;
-        let matched = router.matched_cached(&mut self.matches, &message.topic, &message.publisher);
-        if router.follows_ordered(&message, &matched) {
-            self.begin_order(Waiting::new(message.compact(), ticket));
-            return false;
-        }
-        if let Some(obstacle) = router.obstacle(&message, &matched) {
-            self.waiting.hold_back(message, ticket, obstacle);
-            return false;
-        }
-        let attempt = router.begin_attempt(&message, &matched);
-        let mut span = Span::detach(&mut message.content);
-        self.worker.count_routed(&message);
-        let storing = Unflushed::of(&matched, message.route_qos());
-        if !storing.is_empty() {
-            let rare = self.rare.get_or_insert_default();
-            rare.unflushed.add(storing);
-            rare.has_ordered_qos0 |= message.route_qos() > message.qos;
-        }
-        // Local delivery is immediate. Only other nodes and session groups need tracking.
-        let completion = ticket.filter(|_| matched.is_remote()).map(|ticket| {
-            self.await_groups(ticket, matched.storing_groups(QoS::AtLeastOnce));
-            let session = Arc::clone(&self.session);
-            let publisher = match self.worker.samples.awaits(&session, ticket.packet_id()) {
-                true => AckTarget::Sampled(session, ticket),
-                false => AckTarget::Session(session, ticket),
-            };
-            let span = std::mem::take(&mut span);
-            Completion::of(publisher, message.dedup_key, attempt.clone(), span)
-        });
-        let early = ticket.and_then(|_| self.ack_early(&message, &matched));
-        let outcome = router.route_with(&message, &matched, completion.as_ref(), early);
-        if !outcome.full.is_empty() {
-            self.wait_for_capacity(Box::pin(router.capacity(outcome.full, message.qos)));
-        }
-        match completion {
-            // The connection has been taken over, and its kick is on the way.
-            _ if outcome.is_overtaken => {}
-            Some(completion) => {
-                completion.done();
-            }
-            None => {
-                span.end(Outcome::of_routing(outcome.matched));
-                if let (Some(key), Some(stored)) = (message.dedup_key, self.session.stored()) {
-                    stored.session().publish_done(key.key, attempt);
-                }
-                let nobody = self.version == Version::V5 && !outcome.matched && !matched.is_own;
-                let reason = nobody.then_some(ReasonCode::NoMatchingSubscribers);
-                self.complete(ticket, reason.unwrap_or(ReasonCode::Success));
-            }
-        }
-        outcome.matched
-    }
-
-    fn complete(&self, ticket: Option<Ticket>, reason: ReasonCode) {
-        if let Some(ticket) = ticket {
-            self.session.inbound().lock().complete(ticket, reason);
         }
     }
 }

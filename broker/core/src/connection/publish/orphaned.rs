@@ -6,29 +6,29 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use flotte_cluster::fences::FENCED_MS;
+use flotte_cluster::clients::publisher::limits::SILENT_GROUP_MAX;
+use flotte_cluster::clients::publisher::{Done, Driver, Groups, Match, Routed, Unrouted};
+use flotte_cluster::id::NodeRef;
 use flotte_mqtt::Version;
 use flotte_otlp::{Outcome, Span};
 use futures::future::{BoxFuture, FutureExt, Shared};
 use tokio::time::timeout;
 
-use super::unflushed::Unflushed;
-use super::wait_queue::{Verdict, WaitQueue};
+use super::pending::{Incoming, Pending, Publisher, poll_ready};
+use super::routing::{end_span, facts_of, report_order};
 use crate::connection::Worker;
-use crate::router::count_abandoned;
+use crate::router::{Matched, RetainRefusal, count_abandoned, refusal_of_retain};
 use crate::session::flush_dirty;
 
 /// Limits per worker for disconnected clients with waiting publishes: their number and their total bytes. A single client may
 /// exceed the byte limit. Publishes of further clients are dropped and counted.
 const CLIENTS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 64 << 20;
-/// How long these publishes wait for a retained message whose session group is silent. They must be routed while the fences of
-/// the client's next connection last. Otherwise they could follow newer messages.
-const SILENT_GROUP_MAX: Duration = Duration::from_millis(FENCED_MS / 4);
+/// How often the task looks for publishes that wait for a silent session group.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Resolves when the waiting publishes of a closed connection are routed, to the session groups that got them.
-pub(in crate::connection) type Orphans = Shared<BoxFuture<'static, Unflushed>>;
+pub(in crate::connection) type Orphans = Shared<BoxFuture<'static, Groups>>;
 
 /// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,108 +58,143 @@ impl OrphanUsage {
     }
 }
 
-impl Worker {
-    /// Spawns a task that routes the waiting publishes in order.
-    pub(super) fn route_later(
-        self: &Rc<Self>,
-        mut queue: WaitQueue,
-        version: Version,
-    ) -> Option<Orphans> {
-        if queue.is_empty() {
-            return None;
-        }
-        let bytes = queue.bytes();
-        if !self.orphans.get().has_capacity(bytes) {
-            count_abandoned(queue.len());
-            return None;
-        }
-        self.orphans.update(|orphans| orphans.with(bytes));
-        self.shared.closing.fetch_add(1, Ordering::AcqRel);
-        let (worker, me) = (Rc::clone(self), self.shared.cluster().me());
-        let task = tokio::task::spawn_local(async move {
-            let (mut groups, began) = (Unflushed::default(), Instant::now());
-            while !queue.is_empty() {
-                let routable = poll_fn(|cx| queue.poll_routable(cx));
-                if timeout(LOOK_EVERY, routable).await.is_err() {
-                    if began.elapsed() >= SILENT_GROUP_MAX {
-                        worker.set_stuck_aside(&mut queue, version);
-                    }
-                    continue;
+/// The driver of a closed connection. It differs from that of an open one because no client listens or sends:
+///
+/// - It acknowledges nothing, and so tracks no completion.
+/// - It begins no attempt of an outbox message. Nobody reports that as done, so the group's leader publishes it again.
+/// - It does not wait for full destinations, because there is no reading to pause.
+/// - It always flushes the links, because the session's count of publishes may belong to a new connection.
+#[derive(Clone)]
+struct Orphaned {
+    worker: Rc<Worker>,
+    version: Version,
+}
+
+/// Spawns a task that routes the waiting publishes in order. Returns `None` if there are none, or if they are dropped.
+pub(in crate::connection) fn route_later(
+    worker: &Rc<Worker>,
+    publisher: Publisher,
+    version: Version,
+) -> Option<Orphans> {
+    if publisher.is_empty() {
+        return None;
+    }
+    let bytes = publisher.bytes();
+    if !worker.orphans.get().has_capacity(bytes) {
+        count_abandoned(publisher.len());
+        return None;
+    }
+    worker.orphans.update(|orphans| orphans.with(bytes));
+    worker.shared.closing.fetch_add(1, Ordering::AcqRel);
+    let (worker, me) = (Rc::clone(worker), worker.shared.cluster().me());
+    let task = tokio::task::spawn_local(async move {
+        let mut driver = Orphaned { worker, version };
+        let groups = driver.route_all(publisher, me).await;
+        driver
+            .worker
+            .orphans
+            .update(|orphans| orphans.without(bytes));
+        driver.worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
+        groups
+    });
+    Some(task.map(Result::unwrap_or_default).boxed().shared())
+}
+
+impl Orphaned {
+    /// `me` is the incarnation that has proposed the commits.
+    async fn route_all(&mut self, mut publisher: Publisher, me: Option<NodeRef>) -> Groups {
+        let (cluster, began) = (self.worker.shared.cluster().clone(), Instant::now());
+        while !publisher.is_empty() {
+            let ready = poll_fn(|cx| poll_ready(&mut publisher, cx));
+            if timeout(LOOK_EVERY, ready).await.is_err() {
+                if began.elapsed() >= SILENT_GROUP_MAX {
+                    let stuck = publisher.take_stuck(|topic| cluster.is_owner_silent(topic));
+                    tokio::task::spawn_local(self.clone().route_stuck(stuck, cluster.me()));
                 }
-                // The end of an incarnation drops its proposals. These publishes would overtake the dropped ones.
-                if me.is_none() || worker.shared.cluster().me() != me {
-                    count_abandoned(queue.len());
-                    break;
-                }
-                worker.route_first(&mut queue, version, &mut groups);
+                continue;
             }
-            worker.orphans.update(|orphans| orphans.without(bytes));
-            worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
-            groups
-        });
-        Some(task.map(Result::unwrap_or_default).boxed().shared())
+            // The end of an incarnation drops its proposals. These publishes would overtake the dropped ones.
+            if me.is_none() || cluster.me() != me {
+                count_abandoned(publisher.len());
+                break;
+            }
+            self.route_first(&mut publisher);
+        }
+        publisher.unflushed()
     }
 
-    /// Moves the retained messages that wait for a silent session group to a task of their own. The proposer bounds their number.
-    /// The group will still store them, so subscribers get each one that is not outdated by then.
-    fn set_stuck_aside(self: &Rc<Self>, queue: &mut WaitQueue, version: Version) {
-        let cluster = self.shared.cluster().clone();
-        let stuck = queue.take_if(|one| {
-            one.waits() && one.message.retain && cluster.is_owner_silent(&one.message.topic)
-        });
-        let (worker, me, mut late) = (Rc::clone(self), cluster.me(), WaitQueue::default());
-        for mut one in stuck {
-            // Replays of other topics must not wait for it.
-            one.message.routing = None;
-            late.push(one);
-        }
-        tokio::task::spawn_local(async move {
-            while !late.is_empty() {
-                poll_fn(|cx| late.poll_routable(cx)).await;
-                let is_new = match late.first_retained() {
-                    Some((topic, stored)) => cluster.retained_version(&topic).await == stored,
-                    None => false,
-                };
-                if is_new && cluster.me() == me {
-                    worker.route_first(&mut late, version, &mut Unflushed::default());
-                } else if late.pop_routable().is_some() {
-                    count_abandoned(1);
-                }
-            }
-        });
-    }
-
-    fn route_first(&self, queue: &mut WaitQueue, version: Version, groups: &mut Unflushed) {
-        let Some(mut waiting) = queue.pop_routable() else {
-            return;
-        };
-        match waiting.settle(version) {
-            Verdict::Route => {
-                let (router, message) = (&self.shared.router, &mut waiting.message);
-                let matched = router.matched(&message.topic, &message.publisher);
-                if router.follows_ordered(message, &matched) {
-                    let flush = router.flush_links(message);
-                    return queue.begin_order(waiting, flush);
-                }
-                let span = Span::detach(&mut message.content);
-                if router.obstacle(message, &matched).is_some() {
-                    return queue.leave_to_outbox();
-                }
-                groups.add(Unflushed::of(&matched, message.route_qos()));
-                let outcome = router.route(message, &matched, None);
-                span.end(Outcome::of_routing(outcome.matched));
-                flush_dirty(self.shared.cluster().lease());
-            }
-            Verdict::Report => queue.report_order(waiting, self.shared.cluster()),
-            Verdict::Order => {
-                let flush = self.shared.router.flush_links(&waiting.message);
-                queue.begin_order(waiting, flush);
-            }
-            Verdict::Skip | Verdict::RefusedAgain => {}
-            Verdict::Refused | Verdict::Failed(_) => {
+    /// Routes the retained messages that wait for a silent session group. The proposer bounds their number. The group will still store
+    /// them, so subscribers get each one that is not outdated by then.
+    async fn route_stuck(mut self, mut stuck: Publisher, me: Option<NodeRef>) {
+        let cluster = self.worker.shared.cluster().clone();
+        while !stuck.is_empty() {
+            poll_fn(|cx| poll_ready(&mut stuck, cx)).await;
+            let is_new = match stuck.retained_version() {
+                Some((topic, stored)) => cluster.retained_version(&topic).await == stored,
+                None => false,
+            };
+            if is_new && cluster.me() == me {
+                self.route_first(&mut stuck);
+            } else {
+                stuck.abandon_ready();
                 count_abandoned(1);
             }
         }
+    }
+
+    fn route_first(&mut self, publisher: &mut Publisher) {
+        if publisher.handle_ready(self).is_err() {
+            count_abandoned(1);
+        }
+    }
+}
+
+impl Driver for Orphaned {
+    type Publish = Incoming;
+    type Token = Pending;
+    type Matched = Matched;
+
+    fn match_publish(&mut self, publish: &Incoming) -> Match<Matched, Pending> {
+        let (router, message) = (&self.worker.shared.router, &publish.message);
+        facts_of(
+            router,
+            message,
+            router.matched(&message.topic, &message.publisher),
+        )
+    }
+
+    fn route(&mut self, publish: Incoming, matched: Matched) -> Routed {
+        let (shared, mut message) = (&self.worker.shared, publish.message);
+        let span = Span::detach(&mut message.content);
+        let is_matched = shared.router.route(&message, &matched, None).matched;
+        span.end(Outcome::of_routing(is_matched));
+        flush_dirty(shared.cluster().lease());
+        let groups = matched.storing_groups(message.route_qos()).collect();
+        Routed { groups, is_matched }
+    }
+
+    fn finish(&mut self, publish: Incoming, why: Unrouted) {
+        end_span(&publish.message, why);
+        if why == Unrouted::Refused {
+            count_abandoned(1);
+        }
+    }
+
+    fn can_refuse(&self, publish: &Incoming) -> bool {
+        refusal_of_retain(self.version, publish.ticket) == RetainRefusal::Reported
+    }
+
+    fn report_order(&mut self, publish: &Incoming) -> Pending {
+        report_order(self.worker.shared.cluster(), &publish.message)
+    }
+
+    fn flush_links(&mut self, publish: &Incoming) -> Option<Pending> {
+        let router = &self.worker.shared.router;
+        router.flush_links(&publish.message).map(Pending::Messages)
+    }
+
+    fn peek(&mut self, pending: &mut Pending) -> Option<Done> {
+        pending.now_or_never()
     }
 }
 

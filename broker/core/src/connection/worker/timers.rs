@@ -47,39 +47,6 @@ pub struct Deadline {
     key: usize,
 }
 
-/// The time on the worker's clock since which a condition has been true, if it is true. It has 48 bits, to keep a connection small.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::connection) struct Since([u16; 3]);
-
-impl Since {
-    /// The condition is false.
-    pub(in crate::connection) const NEVER: Since = Since([u16::MAX; 3]);
-
-    pub(in crate::connection) fn at(now_ms: u64) -> Since {
-        let ms = now_ms.min((1 << 48) - 2);
-        Since([32, 16, 0].map(|shift| (ms >> shift) as u16))
-    }
-
-    /// Sets the time, unless it is already set.
-    pub(in crate::connection) fn set_first(&mut self, now_ms: u64) {
-        if !self.is_set() {
-            *self = Since::at(now_ms);
-        }
-    }
-
-    pub(in crate::connection) fn is_set(self) -> bool {
-        self != Since::NEVER
-    }
-
-    pub(in crate::connection) fn ms(self) -> Option<u64> {
-        let ms = self
-            .0
-            .iter()
-            .fold(0, |ms, part| ms << 16 | u64::from(*part));
-        self.is_set().then_some(ms)
-    }
-}
-
 impl Wheel {
     pub fn new() -> Rc<Wheel> {
         let inner = Inner {

@@ -1,19 +1,24 @@
 //! A connection's requests that wait for the cluster, and the retained-message replays that follow the answers.
 
+mod lingering;
+mod replay_queue;
+mod responder;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use flotte_cluster::clients::publisher::Deferred;
 use flotte_cluster::handle::{Cluster, Refused};
 use flotte_mqtt::reason::ReasonCode;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-use super::deferred::Deferred;
-use super::held::Held;
-use super::lingering::Lingering;
-use super::replay_queue::Replays;
+use self::lingering::Lingering;
+use self::replay_queue::Replays;
+pub(super) use self::responder::Responder;
+use super::subscribe::order::Held;
 use crate::connection::close::end::reason_of;
 use crate::router::{Replay, Router};
 use crate::session::{Durable, Output};
@@ -32,7 +37,7 @@ type Replaying = LocalBoxFuture<'static, Result<Option<Replay>, Refused>>;
 
 /// The pending requests of a connection.
 #[derive(Default)]
-pub(in crate::connection) struct Requests {
+pub(super) struct Requests {
     /// Unanswered requests in order. Only the first is polled. Bounded by [`REQUESTS_MAX`].
     answers: VecDeque<Answer>,
     /// The length of `answers` up to and including the last SUBSCRIBE or UNSUBSCRIBE.
@@ -55,13 +60,13 @@ pub(in crate::connection) struct Requests {
 }
 
 impl Requests {
-    pub(in crate::connection) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.answers.is_empty() && self.held.is_none() && self.replaying.is_none()
     }
 
     /// Tells whether reading must pause.
-    pub(in crate::connection) fn is_full(&self) -> bool {
-        self.answers.len() >= REQUESTS_MAX || self.held.is_some() || self.deferred.pauses_reading
+    pub(super) fn is_full(&self) -> bool {
+        self.answers.len() >= REQUESTS_MAX || self.held.is_some() || self.deferred.pause().is_some()
     }
 
     /// Tells whether a SUBSCRIBE or UNSUBSCRIBE waits for its answer.
@@ -75,7 +80,7 @@ impl Requests {
         self.changes_end = self.answers.len();
     }
 
-    pub(in crate::connection) fn push(&mut self, answer: Answer) {
+    pub(super) fn push(&mut self, answer: Answer) {
         self.answers.push_back(answer);
     }
 
@@ -104,7 +109,7 @@ impl Requests {
     }
 
     /// Ready when the wait of the held request is over.
-    pub(in crate::connection) fn poll_held(&mut self, cx: &mut Context<'_>) -> Poll<Box<Held>> {
+    pub(super) fn poll_held(&mut self, cx: &mut Context<'_>) -> Poll<Box<Held>> {
         let Some(held) = &mut self.held else {
             return Poll::Pending;
         };
@@ -114,7 +119,7 @@ impl Requests {
     }
 
     /// Call when idle. Tells whether this state can be freed. It is needed while replayed messages may still arrive live.
-    pub(in crate::connection) fn is_over(
+    pub(super) fn is_over(
         &mut self,
         output: &mut Output,
         queue: Option<&Durable>,
@@ -142,7 +147,7 @@ impl Requests {
     }
 
     /// Ready when a request was answered or a replay has finished. An error ends the connection.
-    pub(in crate::connection) fn poll_progress(
+    pub(super) fn poll_progress(
         &mut self,
         router: &Arc<Router>,
         cx: &mut Context<'_>,
@@ -205,7 +210,7 @@ impl Requests {
     }
 
     /// Reports acknowledged replays when the connection closes, so that they are not repeated.
-    pub(in crate::connection) fn close(&mut self, router: &Router) {
+    pub(super) fn close(&mut self, router: &Router) {
         router.report_finished(&mut self.finished);
     }
 }
