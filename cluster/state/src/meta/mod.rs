@@ -38,7 +38,7 @@ pub(crate) use commands::parse_topic;
 pub use commands::{check, read_command};
 pub use device_topics::{DeviceGroups, DevicePatterns, TopicOwner};
 pub use machine::{Branch, BranchEpochs, MetaMachine};
-pub(crate) use mixed_topics::MixedTopics;
+pub use mixed_topics::MixedTopics;
 pub use node_wants::NodeWants;
 pub use placement::{Layout, ReplicaSet, Zone, can_take, can_take_group};
 pub(crate) use records::retained_records;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use flotte_proto::{BackupMember, BackupShare, JoinShare, LaneGrowth, QueueLimits, ShareStrategy};
+use flotte_proto::{BackupShare, JoinShare, QueueLimits};
 
 use super::Shares;
+use super::lane::Lane;
 use super::member::{Member, Terms};
 use super::share::Share;
 use crate::group::sessions::queue::{Queue, QueueEntry};
@@ -64,10 +64,7 @@ impl Shares {
         }
         let entry = self.all.entry(text.into());
         let share = entry.or_insert_with(|| Share {
-            lane: record.lane,
-            growth: (record.lane)
-                .filter(|lane| lane.added && !lane.home)
-                .map(|_| LaneGrowth::default()),
+            lane: Lane::of_backup(record),
             ..Share::new(text, limits, index)
         });
         share.strategy = record.strategy.try_into().unwrap_or_default();
@@ -144,42 +141,7 @@ impl FrozenShares {
     }
 }
 
-impl Share {
-    /// Returns `None` if no member has a durable session.
-    fn backup_head(&self) -> Option<BackupShare> {
-        let durable = self.members.iter().filter(|one| one.terms.is_durable);
-        let members = durable.map(Member::backup);
-        // A cluster below feature level 8 may restore the backup. The first durable member that joins sets the strategy again.
-        let strategy = match self.strategy {
-            ShareStrategy::WaitByTopic => ShareStrategy::ByTopic,
-            ShareStrategy::WaitSticky => ShareStrategy::Sticky,
-            other => other,
-        };
-        let head = BackupShare {
-            share: Bytes::copy_from_slice(self.text.as_bytes()),
-            members: members.collect(),
-            strategy: strategy.into(),
-            continued: self.other_lane().is_some(),
-            // A restore then appends the lanes to the old jobs.
-            lane: self.lane.filter(|_| !self.has_old_jobs()),
-            ..BackupShare::default()
-        };
-        (!head.members.is_empty()).then_some(head)
-    }
-}
-
-impl Member {
-    pub fn backup(&self) -> BackupMember {
-        BackupMember {
-            client: Bytes::copy_from_slice(&self.client),
-            options: self.terms.options.to_byte().into(),
-            id: self.terms.id,
-            epoch: 0,
-        }
-    }
-}
-
-/// Identifies the message of a copy for as long as the copy is held. Its sequence can change: see `gaps`.
+/// Identifies the message of a copy for as long as the copy is held. Its sequence can change: see `Share::close_gaps`.
 fn identity(copy: &QueueEntry) -> usize {
     let message = copy.message.as_ref();
     message.map_or(0, |message| Arc::as_ptr(message).addr())

@@ -12,9 +12,8 @@ use std::sync::Arc;
 use flotte_proto::chunk_refuser::Extent;
 use flotte_proto::{ShareStrategy, SpillRule};
 
-use super::affinity::{slot_of, topic_hash};
 use super::share::Share;
-use super::slots::{SLOTS, Slots};
+use super::slots::{SLOTS, Slots, slot_of, topic_hash};
 use crate::group::sessions::queue::{Demand, Parking, QueueEntry, Readers, Size, fits_chunk};
 
 /// A search ends when it has found this many messages, or KiB.
@@ -52,121 +51,37 @@ struct Search<'a> {
     ahead: Vec<Size>,
 }
 
-impl Share {
-    /// Old messages that no member will take soon, and whether those are all.
-    pub fn find_batches(&self, rule: SpillRule) -> (Vec<Parking>, bool) {
-        let Some(first) = self
-            .returned
-            .waiting()
-            .first()
-            .filter(|_| rule.chunk_copies > 0)
-        else {
-            return (Vec::new(), true);
-        };
-        let mut search = Search {
-            share: self,
-            rule,
-            left_open: self
-                .members
-                .iter()
-                .flat_map(|one| one.left_open.values())
-                .collect(),
-            batches: BTreeMap::new(),
-            found: Vec::new(),
-            found_size: Size::default(),
-            holders: vec![None; SLOTS as usize],
-            owners: vec![None; SLOTS as usize],
-            ahead: vec![Size::default(); self.members.len()],
-        };
-        search.run(*first);
-        let found = search.found.iter().map(|batch| self.describe(batch));
-        (
-            found.collect(),
-            !search.found_size.reaches(Size::limit(FOUND_MAX)),
-        )
-    }
-
-    fn describe(&self, batch: &Batch) -> Parking {
-        let is_by_slot = self.strategy == ShareStrategy::WaitByTopic;
-        let rights_with = |count: usize| {
-            let excluded = |hash: &u64| {
-                batch
-                    .excluding
-                    .iter()
-                    .filter(|all| all.binary_search(hash).is_ok())
-                    .count()
-            };
-            self.rights
-                .hashes()
-                .filter(|hash| excluded(hash) == count)
-                .collect()
-        };
-        let mut parking = Parking {
-            copies: batch
-                .sequences
-                .iter()
-                .map(|sequence| (*sequence, Vec::new()))
-                .collect(),
-            readers: Readers {
-                refusers: Vec::new(),
-                owners: batch
-                    .owners
-                    .iter()
-                    .flatten()
-                    .map(|at| Arc::clone(&self.members[*at].client))
-                    .collect(),
-                lineups: Vec::new(),
-                admitting: rights_with(0),
-                excluding: rights_with(batch.excluding.len()),
-            },
-            slots: if is_by_slot {
-                batch.slots.words().to_vec()
-            } else {
-                Vec::new()
-            },
-        };
-        self.add_refusers(&mut parking);
-        let readers = &mut parking.readers;
-        readers.owners.sort_unstable();
-        if self.has_affinity()
-            && (!readers.refusers.is_empty() || batch.excluding.iter().any(|all| !all.is_empty()))
-        {
-            let others = (0..self.members.len()).filter(|at| {
-                self.members[*at].node.is_some() && !batch.owners.contains(&Some(*at))
-            });
-            readers.lineups = others.map(|at| self.lineup(at, &readers.owners)).collect();
-            readers.lineups.sort_unstable();
-        }
-        parking
-    }
-
-    /// Adds the members that have refused a copy of the batch.
-    fn add_refusers(&self, parking: &mut Parking) {
-        for member in self
+/// Old messages that no member will take soon, and whether those are all.
+pub(super) fn find_batches(share: &Share, rule: SpillRule) -> (Vec<Parking>, bool) {
+    let Some(first) = share
+        .returned
+        .waiting()
+        .first()
+        .filter(|_| rule.chunk_copies > 0)
+    else {
+        return (Vec::new(), true);
+    };
+    let mut search = Search {
+        share,
+        rule,
+        left_open: share
             .members
             .iter()
-            .filter(|one| self.returned.refusal_count(&one.client) > 0)
-        {
-            let mut count = 0;
-            for (_, refusers) in parking
-                .copies
-                .iter_mut()
-                .filter(|(sequence, _)| self.returned.is_refused_by(*sequence, &member.client))
-            {
-                refusers.push(parking.readers.refusers.len() as u32);
-                count += 1;
-            }
-            let extent = match count {
-                0 => continue,
-                _ if count == parking.copies.len() => Extent::All,
-                _ => Extent::Some,
-            };
-            parking
-                .readers
-                .refusers
-                .push((Arc::clone(&member.client), extent));
-        }
-    }
+            .flat_map(|one| one.left_open.values())
+            .collect(),
+        batches: BTreeMap::new(),
+        found: Vec::new(),
+        found_size: Size::default(),
+        holders: vec![None; SLOTS as usize],
+        owners: vec![None; SLOTS as usize],
+        ahead: vec![Size::default(); share.members.len()],
+    };
+    search.run(*first);
+    let found = search.found.iter().map(|batch| search.describe(batch));
+    (
+        found.collect(),
+        !search.found_size.reaches(Size::limit(FOUND_MAX)),
+    )
 }
 
 impl Search<'_> {
@@ -277,6 +192,90 @@ impl Search<'_> {
         if let Some(batch) = batch {
             self.found_size = self.found_size + batch.size;
             self.found.push(batch);
+        }
+    }
+
+    fn describe(&self, batch: &Batch) -> Parking {
+        let is_by_slot = self.share.strategy == ShareStrategy::WaitByTopic;
+        let rights_with = |count: usize| {
+            let excluded = |hash: &u64| {
+                batch
+                    .excluding
+                    .iter()
+                    .filter(|all| all.binary_search(hash).is_ok())
+                    .count()
+            };
+            self.share
+                .rights
+                .hashes()
+                .filter(|hash| excluded(hash) == count)
+                .collect()
+        };
+        let mut parking = Parking {
+            copies: batch
+                .sequences
+                .iter()
+                .map(|sequence| (*sequence, Vec::new()))
+                .collect(),
+            readers: Readers {
+                refusers: Vec::new(),
+                owners: batch
+                    .owners
+                    .iter()
+                    .flatten()
+                    .map(|at| Arc::clone(&self.share.members[*at].client))
+                    .collect(),
+                lineups: Vec::new(),
+                admitting: rights_with(0),
+                excluding: rights_with(batch.excluding.len()),
+            },
+            slots: if is_by_slot {
+                batch.slots.words().to_vec()
+            } else {
+                Vec::new()
+            },
+        };
+        self.add_refusers(&mut parking);
+        let readers = &mut parking.readers;
+        readers.owners.sort_unstable();
+        if self.share.has_affinity()
+            && (!readers.refusers.is_empty() || batch.excluding.iter().any(|all| !all.is_empty()))
+        {
+            let others = (0..self.share.members.len()).filter(|at| {
+                self.share.members[*at].node.is_some() && !batch.owners.contains(&Some(*at))
+            });
+            readers.lineups = others
+                .map(|at| self.share.lineup(at, &readers.owners))
+                .collect();
+            readers.lineups.sort_unstable();
+        }
+        parking
+    }
+
+    /// Adds the members that have refused a copy of the batch.
+    fn add_refusers(&self, parking: &mut Parking) {
+        for member in self
+            .share
+            .members
+            .iter()
+            .filter(|one| self.share.returned.refusal_count(&one.client) > 0)
+        {
+            let mut count = 0;
+            for (_, refusers) in parking.copies.iter_mut().filter(|(sequence, _)| {
+                self.share.returned.is_refused_by(*sequence, &member.client)
+            }) {
+                refusers.push(parking.readers.refusers.len() as u32);
+                count += 1;
+            }
+            let extent = match count {
+                0 => continue,
+                _ if count == parking.copies.len() => Extent::All,
+                _ => Extent::Some,
+            };
+            parking
+                .readers
+                .refusers
+                .push((Arc::clone(&member.client), extent));
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Adds a message to the queue of a shared subscription, within its limits.
+//! Adds a message to the queue of a shared subscription, and keeps the queue within its limits.
 
 use std::sync::Arc;
 
 use flotte_cluster_types::level::FeatureLevel;
-use flotte_proto::{Fate, Overflow, Publication, QueueLimits};
+use flotte_proto::{Fate, Overflow, Publication, QueueLimits, SpillRule};
 
-use super::super::counts::Dropped;
+use super::super::counts::{Counts, Dropped};
 use super::super::enqueuing::qos0_limits;
 use super::super::loading::UNLIMITED;
 use super::super::queue::{QueueEntry, Stage};
-use super::super::{Enqueued, Stored};
+use super::super::{Ceiling, Enqueued, Stored};
 use super::share::{Share, ShareContext};
 
 /// How many later messages may pass a refused message, beyond the queue's limit. Each keeps a slot until that message is gone,
@@ -57,7 +57,7 @@ impl Share {
 
     fn copy_of(&mut self, message: &Publication, context: &mut ShareContext<'_>) -> QueueEntry {
         let by_topic;
-        let message = if self.drops_slot(message, context) {
+        let message = if self.switch.drops_slot(message, &self.queue, context) {
             by_topic = Publication {
                 slot: 0,
                 ..message.clone()
@@ -131,5 +131,124 @@ impl Share {
         let copy = self.queue.copy(sequence).filter(|copy| copy.qos == 0);
         copy.and_then(|copy| copy.message.as_ref())
             .is_some_and(|one| one.is_ordered())
+    }
+
+    /// The limits outside a shortage.
+    pub fn own_limits(&self) -> QueueLimits {
+        let lanes = self.merged_lanes.max(1);
+        QueueLimits {
+            messages: self.limits.messages.saturating_mul(lanes),
+            bytes: self.limits.bytes.saturating_mul(lanes.into()),
+            ..self.limits
+        }
+    }
+
+    /// The limits for the next message, which has `bytes`.
+    pub fn limits_within(&self, ceiling: Ceiling, bytes: u64) -> QueueLimits {
+        let ceiling = if self.holds_for_members() {
+            ceiling.without_evictions()
+        } else {
+            ceiling
+        };
+        ceiling.narrow(self.own_limits(), &self.queue, bytes, || self.is_read())
+    }
+
+    /// Tells whether any number of messages may wait in memory for particular members. Only parking brings those to the disk. Those
+    /// that wait only for a busy member need no cut, because a shortage bounds them.
+    fn holds_for_members(&self) -> bool {
+        let mut pairs = self.members.windows(2);
+        let are_unequal = pairs.any(|pair| pair[0].terms.rights != pair[1].terms.rights);
+        !self.returned.waiting().is_empty()
+            && (self.returned.has_refusals()
+                || are_unequal && (self.has_affinity() || self.has_parked()))
+    }
+
+    pub fn is_evictable(&self, rule: SpillRule) -> bool {
+        rule.packs.is_some() && !self.holds_for_members()
+    }
+
+    /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
+    pub fn first_held(&self, rule: SpillRule) -> Option<u64> {
+        let is_held = self.has_affinity()
+            || self.has_parked()
+            || rule.passed_max > 0 && self.returned.has_refusals();
+        self.returned.waiting().first().copied().filter(|_| is_held)
+    }
+
+    pub fn is_read(&self) -> bool {
+        self.members.iter().any(|member| member.node.is_some())
+    }
+
+    /// Applies "drop-old" before a message of this size is added, and returns the limits for it. No command reads a chunk, so the
+    /// oldest one stays until the queue is full without it.
+    fn make_space_among_parked(
+        &mut self,
+        bytes: u64,
+        limits: QueueLimits,
+        counts: &mut Counts,
+    ) -> QueueLimits {
+        while self.has_parked() && limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
+            let oldest = self.oldest_parked();
+            // A shortage has narrowed other limits to what the queue holds, and it must not grow.
+            let spare = oldest
+                .filter(|_| limits == self.own_limits())
+                .unwrap_or_default();
+            let wider = QueueLimits {
+                messages: limits.messages.saturating_add(spare.copies as u32),
+                bytes: limits.bytes.saturating_add(spare.bytes),
+                ..limits
+            };
+            if !self.queue.is_full_for(bytes, &wider) {
+                return wider;
+            }
+            match self.returned.waiting().first() {
+                Some(&sequence) if oldest.is_none() => self.drop_waiting(sequence, counts),
+                _ => self.drop_parked(0, None, counts),
+            }
+        }
+        limits
+    }
+
+    /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
+    /// The queue cannot drop them itself, so one silent member would fill it for all others.
+    fn make_space_among_passed(
+        &mut self,
+        bytes: u64,
+        limits: QueueLimits,
+        context: &mut ShareContext<'_>,
+    ) {
+        while let Some(sequence) = self.first_passed()
+            && self
+                .message(sequence)
+                .is_some_and(|one| one.is_expired(context.now_ms))
+        {
+            self.done(sequence, Fate::Expired, context.counts);
+        }
+        let drops_oldest = limits.overflow() == Overflow::DropOld && bytes <= limits.bytes;
+        while drops_oldest
+            && self.queue.is_full_for(bytes, &limits)
+            && let Some(sequence) = self.first_passed()
+        {
+            self.drop_waiting(sequence, context.counts);
+        }
+    }
+
+    /// Drops a message that waits for particular members, to make space.
+    pub fn drop_waiting(&mut self, sequence: u64, counts: &mut Counts) {
+        self.done(sequence, Fate::Refused, counts);
+        self.queue.count_overflow(counts);
+    }
+
+    fn first_passed(&self) -> Option<u64> {
+        let first = self.returned.waiting().first().copied();
+        first.filter(|_| self.has_affinity())
+    }
+
+    /// The oldest message that waits for particular members, if it has expired. Feature level 10 brings the rule.
+    pub fn first_expired(&self, rule: SpillRule, now_ms: u64) -> Option<u64> {
+        let sequence = self.first_held(rule).filter(|_| rule.passed_max > 0)?;
+        self.message(sequence)?
+            .is_expired(now_ms)
+            .then_some(sequence)
     }
 }

@@ -8,24 +8,56 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotte_cluster_types::id::NodeRef;
-use flotte_proto::{Fate, LeaveShare, SettledRun};
+use flotte_proto::{Fate, FormerMemberRecord, LeaveShare, LeftOpenRecord, Owner, SettledRun};
 
-use super::super::counts::Counts;
-use super::member::Given;
-use super::share::Share;
+use super::member::{Given, Member};
+use crate::group::state::node_ref;
+
+/// The former members of a share, by name.
+#[derive(Debug, Default)]
+pub(super) struct FormerMembers(BTreeMap<Bytes, Former>);
 
 #[derive(Debug)]
-pub(super) struct Former {
+struct Former {
     /// The node of the client's connection.
-    pub node: NodeRef,
+    node: NodeRef,
     /// The sequences of the open messages, by number. Never empty, and bounded by the window.
-    pub open: BTreeMap<u64, u64>,
+    open: BTreeMap<u64, u64>,
 }
 
-impl Share {
+impl FormerMembers {
+    pub fn restored(records: &[FormerMemberRecord]) -> Self {
+        let restored = records.iter().map(|record| {
+            let node = node_ref(record.owner.unwrap_or_default());
+            let open = record
+                .open
+                .iter()
+                .map(|one| (one.number, one.sequence))
+                .collect();
+            (Bytes::copy_from_slice(&record.name), Former { node, open })
+        });
+        Self(restored.collect())
+    }
+
+    pub fn records(&self) -> Vec<FormerMemberRecord> {
+        let records = self.0.iter().map(|(name, former)| {
+            let open = former.open.iter();
+            let open = open.map(|(&number, &sequence)| LeftOpenRecord { number, sequence });
+            FormerMemberRecord {
+                name: name.clone(),
+                owner: Some(Owner {
+                    node_id: former.node.node.0,
+                    incarnation: former.node.incarnation,
+                    epoch: 0,
+                }),
+                open: open.collect(),
+            }
+        });
+        records.collect()
+    }
+
     /// Passes the QoS 1 messages that a member was sent to the former member that `leave` names, if any.
-    pub fn keep_open(&mut self, at: usize, leave: &LeaveShare) {
-        let member = &mut self.members[at];
+    pub fn keep_open(&mut self, member: &mut Member, leave: &LeaveShare) {
         let Some(node) = member.node.filter(|_| !leave.former.is_empty()) else {
             return;
         };
@@ -43,39 +75,50 @@ impl Share {
         if !open.is_empty() {
             // A copy does not keep the log entry in memory.
             let name = Bytes::copy_from_slice(&leave.former);
-            self.former.insert(name, Former { node, open });
+            self.0.insert(name, Former { node, open });
         }
     }
 
-    /// Records outcomes for the former member with this name, if there is one.
-    pub fn settle_former(&mut self, name: &[u8], runs: &[SettledRun], counts: &mut Counts) {
-        let Some((name, mut former)) = self.former.remove_entry(name) else {
-            return;
+    /// Records outcomes for the former member with this name, if there is one. Returns the sequences that it no longer holds.
+    pub fn settle(&mut self, name: &[u8], runs: &[SettledRun]) -> Vec<(u64, Fate)> {
+        let (mut settled, Some(former)) = (Vec::new(), self.0.get_mut(name)) else {
+            return Vec::new();
         };
         for run in runs {
             let end = run.first.saturating_add(run.count.into());
             while let Some((&number, &sequence)) = former.open.range(run.first..end).next() {
                 former.open.remove(&number);
-                match run.fate() {
-                    Fate::Returned | Fate::Deferred => {
-                        self.give_back(sequence, Fate::Denied, counts)
-                    }
-                    fate => self.done(sequence, fate, counts),
-                }
+                settled.push((sequence, run.fate()));
             }
         }
-        if !former.open.is_empty() {
-            self.former.insert(name, former);
+        if former.open.is_empty() {
+            self.0.remove(name);
         }
+        settled
     }
 
-    /// Removes the former member with this name, if there is one. Its open messages wait for the members.
-    pub fn release_former(&mut self, name: &[u8], counts: &mut Counts) {
-        let Some(former) = self.former.remove(name) else {
-            return;
-        };
-        for sequence in former.open.into_values() {
-            self.give_back(sequence, Fate::Denied, counts);
+    /// Removes the former member with this name, if there is one. Returns the sequences of its open messages.
+    pub fn release(&mut self, name: &[u8]) -> impl Iterator<Item = u64> + use<> {
+        let former = self.0.remove(name).into_iter();
+        former.flat_map(|one| one.open.into_values())
+    }
+
+    /// The sequences of all open messages.
+    pub fn sequences(&self) -> impl Iterator<Item = u64> {
+        self.0.values().flat_map(|one| {
+            debug_assert!(!one.open.is_empty());
+            one.open.values().copied()
+        })
+    }
+
+    /// Each name with the node of its connection.
+    pub fn nodes(&self) -> impl Iterator<Item = (&[u8], NodeRef)> {
+        self.0.iter().map(|(name, one)| (&name[..], one.node))
+    }
+
+    pub fn renumber(&mut self, new: impl Fn(u64) -> Option<u64>) {
+        for sequence in self.0.values_mut().flat_map(|one| one.open.values_mut()) {
+            *sequence = new(*sequence).unwrap_or(*sequence);
         }
     }
 }

@@ -1,60 +1,13 @@
-//! Lets the rules and the ceiling of the group reach the queues of shared subscriptions.
+//! Applies the rules, the cuts and the leader's sweep of a group to the queues of its shared subscriptions.
 
-use flotte_proto::{Measure, Overflow, QueueLimits, SpillRule};
+use bytes::Bytes;
+use flotte_proto::{Fate, Measure, Overflow};
 
-use super::Shares;
-use super::share::Share;
+use super::{Apply, Shares};
 use crate::group::sessions::Counts;
-use crate::group::sessions::ceiling::{Candidate, Ceiling, Cut};
+use crate::group::sessions::ceiling::{Candidate, Cut};
+use crate::group::sessions::queue::Room;
 use crate::group::{QueueOwner, QueueRules};
-
-impl Share {
-    /// The limits outside a shortage.
-    pub(super) fn own_limits(&self) -> QueueLimits {
-        let lanes = self.merged_lanes.max(1);
-        QueueLimits {
-            messages: self.limits.messages.saturating_mul(lanes),
-            bytes: self.limits.bytes.saturating_mul(lanes.into()),
-            ..self.limits
-        }
-    }
-
-    /// The limits for the next message, which has `bytes`.
-    pub(super) fn limits_within(&self, ceiling: Ceiling, bytes: u64) -> QueueLimits {
-        let ceiling = if self.holds_for_members() {
-            ceiling.without_evictions()
-        } else {
-            ceiling
-        };
-        ceiling.narrow(self.own_limits(), &self.queue, bytes, || self.is_read())
-    }
-
-    /// Tells whether any number of messages may wait in memory for particular members. Only parking brings those to the disk. Those
-    /// that wait only for a busy member need no cut, because a shortage bounds them.
-    fn holds_for_members(&self) -> bool {
-        let mut pairs = self.members.windows(2);
-        let are_unequal = pairs.any(|pair| pair[0].terms.rights != pair[1].terms.rights);
-        !self.returned.waiting().is_empty()
-            && (self.returned.has_refusals()
-                || are_unequal && (self.has_affinity() || self.has_parked()))
-    }
-
-    pub(super) fn is_evictable(&self, rule: SpillRule) -> bool {
-        rule.packs.is_some() && !self.holds_for_members()
-    }
-
-    /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
-    pub(super) fn first_held(&self, rule: SpillRule) -> Option<u64> {
-        let is_held = self.has_affinity()
-            || self.has_parked()
-            || rule.passed_max > 0 && self.returned.has_refusals();
-        self.returned.waiting().first().copied().filter(|_| is_held)
-    }
-
-    pub(super) fn is_read(&self) -> bool {
-        self.members.iter().any(|member| member.node.is_some())
-    }
-}
 
 impl Shares {
     /// Gives each queue the limits of its rule.
@@ -74,7 +27,7 @@ impl Shares {
                 || share.has_parked();
             let candidate = Candidate {
                 name: share.text.as_bytes(),
-                lane_of: (share.lanes() > 1).then_some(share.text.as_bytes()),
+                lane_of: (share.lane.count() > 1).then_some(share.text.as_bytes()),
                 queue: &share.queue,
                 is_shared: true,
                 is_evictable: share.is_evictable(self.spill_rule),
@@ -119,5 +72,34 @@ impl Shares {
         share.queue.trim(cut, share.queue.sent_end(), counts);
         share.close_gaps(&mut self.moves);
         share.note(self.spill_rule, &mut self.noted);
+    }
+
+    pub(in crate::group::sessions) fn with_expired(
+        &self,
+        room: Room,
+        now_ms: u64,
+    ) -> impl Iterator<Item = Bytes> {
+        let all = self.all.values();
+        all.filter(move |share| {
+            share.queue.may_hold_expired(now_ms)
+                || share.is_due(self.spill_rule, now_ms)
+                || share.first_expired(self.spill_rule, now_ms).is_some()
+                || share.needs_round(self.spill_rule, room, now_ms)
+        })
+        .map(|share| Bytes::copy_from_slice(share.text.as_bytes()))
+    }
+
+    /// Removes expired messages that no member has, and makes the assignments that are due.
+    pub fn drop_expired(&mut self, text: &[u8], apply: &mut Apply<'_>) {
+        let text = std::str::from_utf8(text).unwrap_or_default();
+        let rule = self.spill_rule;
+        self.change(text, apply, |share, context| {
+            share
+                .queue
+                .drop_expired(context.now_ms, share.queue.sent_end(), context.counts);
+            while let Some(sequence) = share.first_expired(rule, context.now_ms) {
+                share.done(sequence, Fate::Expired, context.counts);
+            }
+        });
     }
 }

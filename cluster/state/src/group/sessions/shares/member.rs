@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use flotte_cluster_types::id::NodeRef;
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::SubscribeOptions;
 use flotte_mqtt::session::IdBlock;
-use flotte_proto::{JoinShare, LaneWish};
+use flotte_proto::{BackupMember, JoinShare, LaneWish};
 
-use super::affinity::score;
-use super::credit::Credit;
 use super::legacy;
+use super::slots::score;
 
 /// A member with this many unsettled bytes gets no further message from a lane. Its node bounds the sum of all lanes.
 const BYTES_MAX: u64 = 32 << 20;
@@ -53,6 +53,19 @@ pub(super) struct Terms {
     /// A hash of what the member may read, or 0.
     pub rights: u64,
     pub lane_wish: LaneWish,
+}
+
+/// How long a member may make no progress.
+pub(super) const STALL_MS: u64 = 10_000;
+
+/// What a lane knows about the jobs that a member's node has *taken*. A job that is assigned but not taken goes back to the lane
+/// without a trace, also at QoS 2. The member's *credit* limits those jobs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Credit {
+    /// The jobs from this number on are not known to be taken. At QoS 1, they may have been sent.
+    pub taken_end: u64,
+    /// How many more jobs the lane may assign.
+    pub left: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -326,6 +339,34 @@ impl Member {
         (self.full_since_ms, self.is_stalled) = (0, false);
         let given = std::mem::take(&mut self.given).into_iter();
         given.map(|(number, (given, _))| (number, given)).collect()
+    }
+
+    /// Tells whether it could take more, and has not lost its place.
+    pub fn is_idle(&self) -> bool {
+        self.has_capacity() && !self.is_stalled
+    }
+
+    /// Tells whether it is connected, and its window is full.
+    pub fn is_full(&self) -> bool {
+        self.node.is_some() && !self.is_shut && !self.has_capacity()
+    }
+
+    /// Tells whether it has been full for [`STALL_MS`] without progress.
+    pub fn hangs(&self, now_ms: u64) -> bool {
+        self.full_since_ms != 0 && now_ms >= self.full_since_ms + STALL_MS
+    }
+
+    pub fn connection_hash(&self) -> u64 {
+        score(self.epoch as u32, self.client_hash)
+    }
+
+    pub fn backup(&self) -> BackupMember {
+        BackupMember {
+            client: Bytes::copy_from_slice(&self.client),
+            options: self.terms.options.to_byte().into(),
+            id: self.terms.id,
+            epoch: 0,
+        }
     }
 }
 

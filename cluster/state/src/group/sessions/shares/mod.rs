@@ -2,16 +2,12 @@
 //! assigned late, and only to a connected member with capacity. This happens in the log entry that adds the message or frees the
 //! capacity. Messages wait while no member has capacity.
 
-mod affinity;
+mod assigning;
 mod backup;
 mod batches;
-mod credit;
 mod enqueuing;
 mod former;
-mod gaps;
-mod growth;
-#[cfg(any(test, feature = "testing"))]
-mod invariants;
+mod lane;
 mod lanes;
 mod leader;
 mod legacy;
@@ -20,15 +16,12 @@ mod member;
 mod moves;
 mod paging;
 mod parking;
-mod passing;
 mod records;
 mod returned;
 mod rights;
 mod share;
 mod slots;
-mod stalls;
 mod summary;
-mod sweep;
 mod switch;
 #[cfg(test)]
 mod tests;
@@ -38,22 +31,22 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-pub use affinity::slot_of_publisher;
 use bytes::Bytes;
-use credit::Credit;
 use flotte_cluster_types::id::NodeRef;
 use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
-    EndedShareRecord, GroupWants, JoinShare, JoinShareReply, LaneWish, LeaveShare, OutboxKey,
-    Publication, SettledSession, ShareLane, ShareStrategy, SpillRule, StopRecord, Wants,
+    EndedShareRecord, Fate, GroupWants, JoinShare, JoinShareReply, LeaveShare, OutboxKey,
+    Publication, SettledSession, SpillRule, StopRecord,
 };
-pub use growth::Growing;
+pub use lane::Growing;
+use lane::Lane;
 use lanes::is_same_lane;
 pub use member::WIDE_WINDOW_MIN;
-use member::{Member, Terms, watcher_key};
+use member::{Member, watcher_key};
 use moves::Moves;
 pub(super) use parking::ParkingStep;
-use share::{SentEnd, Share, ShareContext};
+use share::{SentEnd, Share, ShareContext, needs_queue};
+pub use slots::slot_of_publisher;
 pub use summary::ShareQueue;
 
 use super::counts::Counts;
@@ -142,7 +135,7 @@ impl Shares {
     ) -> Option<R> {
         let share = self.all.get_mut(text)?;
         let last_key = self.moves.last_key;
-        self.files.lanes = share.lanes();
+        self.files.lanes = share.lane.count();
         let mut context = ShareContext {
             files: &mut self.files,
             moves: &mut self.moves,
@@ -181,26 +174,15 @@ impl Shares {
         if !self.all.contains_key(text) && (needs_queue(join) || join.lane.is_some()) {
             let mut share = Share::new(text, limits, index);
             share.strategy = join.strategy();
-            share.may_grow = join.lane_wish() != LaneWish::NoWish;
-            match join.lane {
-                Some(lane) => share.begin_growth(lane),
-                None => {
-                    share.lane = (join.lanes > 0).then_some(ShareLane {
-                        count: join.lanes,
-                        generation: index,
-                        home: true,
-                        added: false,
-                    });
-                }
-            }
+            share.lane = Lane::of_join(join, index);
             self.all.insert(Arc::clone(&share.text), share);
         }
         let found = self.all.get(text);
-        let Some(share) = found.filter(|share| is_same_lane(share.other_lane(), join.lane)) else {
+        let Some(share) = found.filter(|share| is_same_lane(share.lane.other(), join.lane)) else {
             reply.absent = true;
             return reply;
         };
-        reply.lane = share.lane;
+        reply.lane = share.lane.get();
         let joined = self.change(text, apply, |share, context| {
             share.join(join, node, context)
         });
@@ -218,13 +200,15 @@ impl Shares {
             if leave.unused {
                 return Some(share.was_left_offline);
             }
-            share.release_former(&leave.client, context.counts);
+            for sequence in share.former.release(&leave.client) {
+                share.give_back(sequence, Fate::Denied, context.counts);
+            }
             let at = share.place_of(&leave.client)?;
             if share.members[at].epoch != leave.epoch {
                 return None;
             }
             let was_offline = share.members[at].node.is_none();
-            share.keep_open(at, leave);
+            share.former.keep_open(&mut share.members[at], leave);
             share.leave(at, SentEnd::of(leave), context);
             if leave.ended || !share.members[at].terms.is_durable {
                 share.remove(at, context.counts);
@@ -244,7 +228,7 @@ impl Shares {
         let has_expired =
             share.was_left_offline || share.members.iter().any(|one| one.node.is_none());
         // Former members complete what they hold.
-        let held: usize = share.former.values().map(|one| one.open.len()).sum();
+        let held = share.former.sequences().count();
         let messages = u64::from(share.queue.len()).saturating_sub(held as u64);
         apply.updates.ended_backlog = (messages > 0).then(|| EndedBacklog {
             name: text.to_string(),
@@ -278,7 +262,7 @@ impl Shares {
         let text = std::str::from_utf8(text).ok()?;
         // The members may be on their way into a shut lane.
         let is_unread =
-            |share: &Share| share.only_orders(message) && !share.is_read() && !share.is_shut();
+            |share: &Share| share.only_orders(message) && !share.is_read() && !share.lane.is_shut();
         if message.ordered && self.all.get(text).is_some_and(is_unread) {
             return None;
         }
@@ -357,8 +341,10 @@ impl Shares {
         let holders = self.all.values().flat_map(|share| {
             let members = share.members.iter();
             let members = members.map(|one| (&one.client[..], one.epoch, one.node));
-            let former = share.former.iter();
-            let former = former.map(|(name, one)| (&name[..], 0, Some(one.node)));
+            let former = share
+                .former
+                .nodes()
+                .map(|(name, node)| (name, 0, Some(node)));
             members.chain(former).map(move |one| (&share.text, one))
         });
         let gone = holders.filter(move |(_, (_, _, node))| node.is_some_and(&is_gone));
@@ -401,7 +387,7 @@ impl Shares {
 
     /// Iterates over the shares whose home is this group, each with the route it needs.
     pub fn iter(&self) -> impl Iterator<Item = (&str, GroupWants)> {
-        let own = self.all.values().filter(|one| one.other_lane().is_none());
+        let own = self.all.values().filter(|one| one.lane.other().is_none());
         own.map(|share| (&*share.text, share.wanted()))
     }
 
@@ -418,7 +404,7 @@ impl Shares {
         all.map(|(text, share)| {
             let backlog = Backlog {
                 is_shared: true,
-                is_lane: share.lane.is_some(),
+                is_lane: share.lane.get().is_some(),
                 is_connected: share.is_read(),
                 since: share.version,
                 ..Backlog::of(text.as_bytes(), &share.queue, &share.own_limits())
@@ -441,85 +427,6 @@ impl Shares {
         });
         queues.sum()
     }
-}
-
-impl Share {
-    /// Returns `None` if the client has a newer connection.
-    fn join(
-        &mut self,
-        join: &JoinShare,
-        node: NodeRef,
-        context: &mut ShareContext<'_>,
-    ) -> Option<GroupWants> {
-        // Added lanes change nothing for the members of the home group, so their open jobs keep their packet ids.
-        let dividing = self.lane.filter(|lane| !(lane.added && lane.home));
-        let terms = Terms::in_lane(join, dividing.map_or(0, |lane| lane.count));
-        let at = self.place_of(&join.client).unwrap_or_else(|| {
-            let member = Member::new(&self.text, &join.client, terms, self.next_number);
-            self.members.push(member);
-            self.members.len() - 1
-        });
-        if self.members[at].epoch > join.epoch {
-            return None;
-        }
-        self.learn_rights(at, join);
-        // An added lane begins with the members of its home group, all offline.
-        let is_loaded =
-            self.members[at].node.is_none() && self.other_lane().is_some_and(|lane| lane.added);
-        let is_new_connection = self.members[at].epoch < join.epoch || is_loaded;
-        if is_new_connection {
-            // The previous connection may still be open, and all of its assigned messages may have been sent.
-            self.leave(at, SentEnd::Unknown, context);
-            self.members[at].credit = join.credit.map(|left| Credit { taken_end: 0, left });
-            if join.resumes {
-                self.resume(at, join.rights);
-                context
-                    .updates
-                    .push(Arc::clone(&self.members[at].watcher_key));
-            }
-        }
-        if needs_queue(join) {
-            (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
-        }
-
-        let member = &mut self.members[at];
-        let keeps_rights = terms.rights != 0 && terms.rights == member.terms.rights;
-        member.connect(join.epoch, node, terms);
-        if !keeps_rights {
-            self.forget_refusals(&join.client);
-        }
-        self.drop_refused_by_all(context.counts);
-        if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
-            self.move_to_end(at);
-        } else if is_new_connection {
-            self.spread_turns(join);
-        }
-        Some(self.wanted())
-    }
-
-    /// Only the home group knows whether the share has members.
-    fn is_unused(&self) -> bool {
-        self.members.is_empty() && self.other_lane().is_none()
-    }
-
-    fn wanted(&self) -> GroupWants {
-        let wants = match self.limits.qos0 {
-            true => Wants::All,
-            false => Wants::Reliable,
-        };
-        // A message for a missing lane would pass the queue by.
-        let lane = self.lane.filter(|_| !self.awaits_cut()).unwrap_or_default();
-        GroupWants {
-            wants: wants.into(),
-            version: self.version,
-            lanes: lane.count,
-            added: if lane.added { lane.generation } else { 0 },
-        }
-    }
-}
-
-fn needs_queue(join: &JoinShare) -> bool {
-    join.durable && (join.options & 3 > 0 || join.limits.is_some_and(|limits| limits.qos0))
 }
 
 fn absent(text: &str, member: &Member) -> Absent {

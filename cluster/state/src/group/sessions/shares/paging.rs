@@ -1,17 +1,15 @@
-//! Lets the paging of long queues reach shared subscriptions.
-//!
-//! Loading pauses while too many messages wait in memory for particular members. That happens only if they cannot be parked: see
-//! `parking`. A message is *stranded* if only offline or hung members may read it. Those pause nothing.
+//! Runs the steps of long queues on the queues of shared subscriptions. See `parking` for what a share decides.
 
+use std::io;
 use std::sync::Arc;
 
-use flotte_proto::{Overflow, SpillRule};
+use bytes::Bytes;
+use flotte_cluster_chunks::ChunkFile;
+use flotte_proto::{ChunkCopy, Fate};
 
-use super::share::Share;
-use super::stalls::hangs;
+use super::parking::ParkingStep;
 use super::{Apply, Shares};
-use crate::group::sessions::paging::AHEAD_BYTES_MAX;
-use crate::group::sessions::queue::{Demand, Queue, Room};
+use crate::group::sessions::queue::{Demand, Queue};
 use crate::group::sessions::{Counts, PayloadFiles};
 
 impl Shares {
@@ -28,7 +26,7 @@ impl Shares {
             share.demand(self.spill_rule, apply.now_ms),
             share.queue.head_end(),
         );
-        self.files.lanes = share.lanes();
+        self.files.lanes = share.lane.count();
         let result = step(&mut share.queue, demand, &mut self.files, apply.counts);
         if share.queue.head_end() > head_end {
             self.change(text, apply, |_, _| ());
@@ -66,81 +64,35 @@ impl Shares {
         let share = self.all.get(text)?;
         Some((&share.queue, share.demand(self.spill_rule, now_ms)))
     }
-}
 
-impl Share {
-    /// Adds the share to `noted` if its queue is long.
-    pub fn note(&self, rule: SpillRule, noted: &mut Vec<Arc<str>>) {
-        if (self.queue.is_long(rule) || self.has_parked() || self.is_search_due(rule))
-            && noted.last() != Some(&self.text)
-        {
-            noted.push(Arc::clone(&self.text));
-        }
+    pub(in crate::group::sessions) fn parking_step(
+        &self,
+        text: &str,
+        now_ms: u64,
+    ) -> Option<ParkingStep> {
+        self.all.get(text)?.parking_step(self.spill_rule, now_ms)
     }
 
-    /// Tells whether a round would change the queue.
-    pub fn needs_round(&self, rule: SpillRule, room: Room, now_ms: u64) -> bool {
-        let demand = || self.queue.within(self.demand(rule, now_ms), room);
-        self.queue.has_step(demand, rule, now_ms) || self.parking_step(rule, now_ms).is_some()
-    }
-
-    fn demand(&self, rule: SpillRule, now_ms: u64) -> Demand {
-        let (from, mut size) = (self.queue.sent_end(), Demand::reserve(rule));
-        if self.is_read() {
-            size.bytes = AHEAD_BYTES_MAX;
-        }
-        Demand {
-            from,
-            size,
-            protected_end: from,
-            pins_protected: true,
-            has_reader: self.is_read(),
-            may_load: self.may_load(rule, now_ms),
-            may_expire: true,
-            drops_old: self.limits.overflow() == Overflow::DropOld,
-        }
-    }
-
-    pub fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
-        let mut waiting = self.returned.waiting().len();
-        // Without new chunks, they need free memory or a cut.
-        if rule.chunk_copies > 0 || rule.head_kib > 0 || self.limits.overflow() == Overflow::DropOld
-        {
-            waiting -= self.stranded(now_ms);
-        }
-        let waiting_max = (rule.passed_max / self.lanes().max(1)) as usize;
-        !self.is_read() || waiting <= waiting_max && !self.holds_its_part(rule, now_ms)
-    }
-
-    /// Tells whether the memory is too short for more messages that wait for busy members. No eviction can take those.
-    pub fn holds_its_part(&self, rule: SpillRule, now_ms: u64) -> bool {
-        let max = rule.packs.map_or(0, |packs| packs.waiting_max as usize);
-        max > 0 && self.returned.waiting().len() >= max + self.stranded(now_ms)
-    }
-
-    /// An upper bound for the number of stranded messages.
-    fn stranded(&self, now_ms: u64) -> usize {
-        let waiting = self.returned.waiting().len();
-        if waiting == 0 {
-            return 0;
-        }
-        let working = self
-            .members
-            .iter()
-            .filter(|one| one.node.is_some() && !hangs(one, now_ms));
-        // Nobody is asked about the messages that only a hung member may read, so refusals do not show them.
-        let mut hung = self
-            .members
-            .iter()
-            .filter(|one| !self.rights.is_empty() && hangs(one, now_ms));
-        if hung.any(|one| {
-            !working
-                .clone()
-                .any(|other| self.rights.covers(other.terms.rights, one.terms.rights))
-        }) {
-            return waiting;
-        }
-        let refused = working.map(|one| self.returned.refusal_count(&one.client));
-        refused.min().unwrap_or(0).min(waiting)
+    /// `content` is that of the chunk to unpark. `create` makes a file. Fails on a disk error.
+    pub(in crate::group::sessions) fn run_parking(
+        &mut self,
+        text: &str,
+        step: &ParkingStep,
+        content: Vec<ChunkCopy>,
+        apply: &mut Apply<'_>,
+        create: impl FnMut(Bytes) -> ChunkFile,
+    ) -> io::Result<()> {
+        let rule = self.spill_rule;
+        let result = self.change(text, apply, |share, context| {
+            match *step {
+                ParkingStep::Search => share.park(rule, context.counts, create)?,
+                ParkingStep::Unpark(place, _) => share.unpark(place, content, context),
+                ParkingStep::Expire(place) => {
+                    share.drop_parked(place, Some(Fate::Expired), context.counts)
+                }
+            }
+            Ok(())
+        });
+        result.unwrap_or(Ok(()))
     }
 }

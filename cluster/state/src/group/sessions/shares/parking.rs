@@ -1,21 +1,30 @@
 //! Moves messages into chunks while they wait for particular members, and back. So a member that is away, hangs or is slow fills the disk
-//! and not the memory, and the others go on. See `batches` for the content of a chunk, and `passing` for its readers.
+//! and not the memory, and the others go on. See `batches` for the content of a chunk.
+//!
+//! A member *passes* the parked chunks that hold no message for it. The answer needs no file. It may be a needless "no" after members
+//! have changed. The member then loads the chunk, and may pass the new chunks that are made of it.
+//!
+//! Loading pauses while too many messages wait in memory for particular members. That happens only if they cannot be parked. A message
+//! is *stranded* if only offline or hung members may read it. Those pause nothing.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_chunks::ChunkFile;
 use flotte_proto::chunk_refuser::Extent;
-use flotte_proto::{ChunkCopy, Fate, Overflow, QueueLimits, SpillRule};
+use flotte_proto::{ChunkCopy, Fate, Overflow, ShareStrategy, SpillRule};
+use twox_hash::XxHash3_64;
 
-use super::affinity::PASSES_MAX;
+use super::assigning::PASSES_MAX;
+use super::batches::find_batches;
 use super::member::Member;
 use super::share::{Share, ShareContext};
-use super::stalls::{hangs, is_full};
-use super::{Apply, Shares};
+use super::slots::Slots;
 use crate::group::sessions::Counts;
-use crate::group::sessions::queue::{Chunk, Size};
+use crate::group::sessions::paging::AHEAD_BYTES_MAX;
+use crate::group::sessions::queue::{Chunk, Demand, ParkedChunk, Room, Size};
 
 /// A search takes linear time, so it waits until this part of the waiting messages is new.
 const NEW_PART: u64 = 3;
@@ -36,45 +45,87 @@ pub(in crate::group::sessions) enum ParkingStep {
     Expire(usize),
 }
 
-impl Shares {
-    pub(in crate::group::sessions) fn parking_step(
-        &self,
-        text: &str,
-        now_ms: u64,
-    ) -> Option<ParkingStep> {
-        self.all.get(text)?.parking_step(self.spill_rule, now_ms)
-    }
-
-    /// `content` is that of the chunk to unpark. `create` makes a file. Fails on a disk error.
-    pub(in crate::group::sessions) fn run_parking(
-        &mut self,
-        text: &str,
-        step: &ParkingStep,
-        content: Vec<ChunkCopy>,
-        apply: &mut Apply<'_>,
-        create: impl FnMut(Bytes) -> ChunkFile,
-    ) -> io::Result<()> {
-        let rule = self.spill_rule;
-        let result = self.change(text, apply, |share, context| {
-            match *step {
-                ParkingStep::Search => share.park(rule, context.counts, create)?,
-                ParkingStep::Unpark(place, _) => share.unpark(place, content, context),
-                ParkingStep::Expire(place) => {
-                    share.drop_parked(place, Some(Fate::Expired), context.counts)
-                }
-            }
-            Ok(())
-        });
-        result.unwrap_or(Ok(()))
-    }
-}
-
 impl Share {
-    pub(super) fn has_parked(&self) -> bool {
+    /// Adds the share to `noted` if its queue is long.
+    pub fn note(&self, rule: SpillRule, noted: &mut Vec<Arc<str>>) {
+        if (self.queue.is_long(rule) || self.has_parked() || self.is_search_due(rule))
+            && noted.last() != Some(&self.text)
+        {
+            noted.push(Arc::clone(&self.text));
+        }
+    }
+
+    /// Tells whether a round would change the queue.
+    pub fn needs_round(&self, rule: SpillRule, room: Room, now_ms: u64) -> bool {
+        let demand = || self.queue.within(self.demand(rule, now_ms), room);
+        self.queue.has_step(demand, rule, now_ms) || self.parking_step(rule, now_ms).is_some()
+    }
+
+    pub fn demand(&self, rule: SpillRule, now_ms: u64) -> Demand {
+        let (from, mut size) = (self.queue.sent_end(), Demand::reserve(rule));
+        if self.is_read() {
+            size.bytes = AHEAD_BYTES_MAX;
+        }
+        Demand {
+            from,
+            size,
+            protected_end: from,
+            pins_protected: true,
+            has_reader: self.is_read(),
+            may_load: self.may_load(rule, now_ms),
+            may_expire: true,
+            drops_old: self.limits.overflow() == Overflow::DropOld,
+        }
+    }
+
+    pub fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
+        let mut waiting = self.returned.waiting().len();
+        // Without new chunks, they need free memory or a cut.
+        if rule.chunk_copies > 0 || rule.head_kib > 0 || self.limits.overflow() == Overflow::DropOld
+        {
+            waiting -= self.stranded(now_ms);
+        }
+        let waiting_max = (rule.passed_max / self.lane.count().max(1)) as usize;
+        !self.is_read() || waiting <= waiting_max && !self.holds_its_part(rule, now_ms)
+    }
+
+    /// Tells whether the memory is too short for more messages that wait for busy members. No eviction can take those.
+    pub fn holds_its_part(&self, rule: SpillRule, now_ms: u64) -> bool {
+        let max = rule.packs.map_or(0, |packs| packs.waiting_max as usize);
+        max > 0 && self.returned.waiting().len() >= max + self.stranded(now_ms)
+    }
+
+    /// An upper bound for the number of stranded messages.
+    fn stranded(&self, now_ms: u64) -> usize {
+        let waiting = self.returned.waiting().len();
+        if waiting == 0 {
+            return 0;
+        }
+        let working = self
+            .members
+            .iter()
+            .filter(|one| one.node.is_some() && !one.hangs(now_ms));
+        // Nobody is asked about the messages that only a hung member may read, so refusals do not show them.
+        let mut hung = self
+            .members
+            .iter()
+            .filter(|one| !self.rights.is_empty() && one.hangs(now_ms));
+        if hung.any(|one| {
+            !working
+                .clone()
+                .any(|other| self.rights.covers(other.terms.rights, one.terms.rights))
+        }) {
+            return waiting;
+        }
+        let refused = working.map(|one| self.returned.refusal_count(&one.client));
+        refused.min().unwrap_or(0).min(waiting)
+    }
+
+    pub fn has_parked(&self) -> bool {
         self.queue.parked_size().copies > 0
     }
 
-    pub(super) fn parking_step(&self, rule: SpillRule, now_ms: u64) -> Option<ParkingStep> {
+    pub fn parking_step(&self, rule: SpillRule, now_ms: u64) -> Option<ParkingStep> {
         if self.is_search_due(rule) {
             return Some(ParkingStep::Search);
         }
@@ -92,7 +143,7 @@ impl Share {
         })
     }
 
-    pub(super) fn is_search_due(&self, rule: SpillRule) -> bool {
+    pub fn is_search_due(&self, rule: SpillRule) -> bool {
         let waiting = self.returned.waiting().len() as u64;
         let is_long = self.queue.is_paged()
             || waiting >= rule.begin_copies.into()
@@ -106,7 +157,7 @@ impl Share {
     }
 
     /// Tells whether messages come faster than they are parked. Later ones then stay unsent, and can spill.
-    pub(super) fn waits_for_parking(&self) -> bool {
+    pub fn waits_for_parking(&self) -> bool {
         self.has_parked() && self.new_waiting >= PASSES_MAX as u64
     }
 
@@ -117,9 +168,9 @@ impl Share {
             let copies = (self.queue.parked_size().copies as u32 / GROWTH_PART).max(least);
             rule.chunk_copies = copies.min(rule.chunk_copies.div_ceil(SHRINKING_MAX));
         } else if self.has_affinity() {
-            let busy = self.members.iter().filter(|one| is_full(one)).count() as u32;
+            let busy = self.members.iter().filter(|one| one.is_full()).count() as u32;
             let copies =
-                (rule.passed_max / self.lanes().max(1)).min(2 * OWNED_MAX) / (4 * busy.max(1));
+                (rule.passed_max / self.lane.count().max(1)).min(2 * OWNED_MAX) / (4 * busy.max(1));
             rule.chunk_copies =
                 copies.clamp(rule.chunk_copies.div_ceil(SHRINKING_MAX), rule.chunk_copies);
         }
@@ -129,7 +180,7 @@ impl Share {
     /// A chunk that a member with capacity has reached. While loading pauses, it must hold nothing for a slower member.
     fn wanted_chunk(&self, rule: SpillRule, now_ms: u64) -> Option<usize> {
         let is_paused = self.has_affinity() && !self.may_load(rule, now_ms);
-        let is_slow = |one: &Member| is_full(one) && !one.is_stalled && !hangs(one, now_ms);
+        let is_slow = |one: &Member| one.is_full() && !one.is_stalled && !one.hangs(now_ms);
         let is_held = |place: usize| {
             let passes = self.passes(&self.queue.parked()[place]);
             (0..self.members.len()).any(|at| is_slow(&self.members[at]) && !passes(&at))
@@ -146,13 +197,13 @@ impl Share {
         Some(place)
     }
 
-    fn park(
+    pub fn park(
         &mut self,
         rule: SpillRule,
         counts: &mut Counts,
         mut create: impl FnMut(Bytes) -> ChunkFile,
     ) -> io::Result<()> {
-        let (found, is_all) = self.find_batches(self.parking_rule(rule));
+        let (found, is_all) = find_batches(self, self.parking_rule(rule));
         for parking in found {
             for (sequence, _) in &parking.copies {
                 self.returned.forget_message(*sequence);
@@ -169,7 +220,12 @@ impl Share {
     }
 
     /// Lets the messages of a chunk wait in memory again. Only the earlier messages get new sequences.
-    fn unpark(&mut self, place: usize, mut copies: Vec<ChunkCopy>, context: &mut ShareContext<'_>) {
+    pub fn unpark(
+        &mut self,
+        place: usize,
+        mut copies: Vec<ChunkCopy>,
+        context: &mut ShareContext<'_>,
+    ) {
         let parked = self.queue.parked()[place].clone();
         copies.retain(|copy| !(1..=context.now_ms).contains(&copy.expires_at_ms));
         let (added, end) = (copies.len() as u64, parked.mark.max(self.queue.first()));
@@ -190,13 +246,13 @@ impl Share {
     }
 
     /// Drops a chunk unread. Without a fate, its messages count as an overflow.
-    pub(super) fn drop_parked(&mut self, place: usize, fate: Option<Fate>, counts: &mut Counts) {
+    pub fn drop_parked(&mut self, place: usize, fate: Option<Fate>, counts: &mut Counts) {
         self.queue.drop_parked(place, fate, counts);
         self.handle_chunk_removed(place);
     }
 
     /// The size of the first parked chunk, unless an older message waits.
-    pub(super) fn oldest_parked(&self) -> Option<Size> {
+    pub fn oldest_parked(&self) -> Option<Size> {
         let first = self.queue.parked().front()?;
         self.returned
             .waiting()
@@ -205,59 +261,129 @@ impl Share {
             .then(|| first.chunk.size())
     }
 
-    /// Applies "drop-old" before a message of this size is added, and returns the limits for it. No command reads a chunk, so the
-    /// oldest one stays until the queue is full without it.
-    pub(super) fn make_space_among_parked(
-        &mut self,
-        bytes: u64,
-        limits: QueueLimits,
-        counts: &mut Counts,
-    ) -> QueueLimits {
-        while self.has_parked() && limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
-            let oldest = self.oldest_parked();
-            // A shortage has narrowed other limits to what the queue holds, and it must not grow.
-            let spare = oldest
-                .filter(|_| limits == self.own_limits())
-                .unwrap_or_default();
-            let wider = QueueLimits {
-                messages: limits.messages.saturating_add(spare.copies as u32),
-                bytes: limits.bytes.saturating_add(spare.bytes),
-                ..limits
-            };
-            if !self.queue.is_full_for(bytes, &wider) {
-                return wider;
-            }
-            match self.returned.waiting().first() {
-                Some(&sequence) if oldest.is_none() => self.drop_waiting(sequence, counts),
-                _ => self.drop_parked(0, None, counts),
-            }
+    /// Call it after members have joined, left, stalled or changed places.
+    pub fn handle_members_changed(&mut self) {
+        self.returned.handle_members_changed();
+        for member in &mut self.members {
+            member.passed_chunks = 0;
         }
-        limits
+        self.pass_from(0);
     }
 
-    /// Forgets what a member has refused, because it has other rights or was removed.
-    pub(super) fn forget_refusals(&mut self, client: &[u8]) {
-        self.returned.forget_member(client);
-        self.queue.forget_refuser(client);
-        self.forget_unused_rights();
+    fn handle_chunk_parked(&mut self, place: usize) {
+        let beyond = (0..self.members.len()).filter(|at| self.members[*at].passed_chunks >= place);
+        let (passing, stopped): (Vec<usize>, Vec<usize>) =
+            beyond.partition(self.passes(&self.queue.parked()[place]));
+        for at in passing {
+            self.members[at].passed_chunks += 1;
+        }
+        for at in stopped {
+            self.members[at].passed_chunks = place;
+        }
     }
 
-    /// Call it after a member has joined or was removed. Drops what all members have refused.
-    pub(super) fn drop_refused_by_all(&mut self, counts: &mut Counts) {
-        if self.may_drop_refused() {
-            for sequence in self.returned.refused_by_all(self.members.len()) {
-                self.done(sequence, Fate::Denied, counts);
+    fn handle_chunk_removed(&mut self, place: usize) {
+        for member in &mut self.members {
+            member.passed_chunks -= usize::from(member.passed_chunks > place);
+        }
+        self.pass_from(place);
+    }
+
+    /// Lets the members that stand before this chunk go as far as they may.
+    fn pass_from(&mut self, from: usize) {
+        let mut moving = Vec::from_iter(
+            (0..self.members.len()).filter(|at| self.members[*at].passed_chunks == from),
+        );
+        // Most chunks repeat the slots of earlier ones, and need no check.
+        let mut checked: BTreeMap<_, Slots> = BTreeMap::new();
+        for one in self.queue.parked().range(from..) {
+            if checked
+                .entry(&one.readers)
+                .or_default()
+                .merge(&Slots::of(one))
+            {
+                moving.retain(self.passes(one));
             }
-            for place in (0..self.queue.parked().len()).rev() {
-                let has_refused = |one: &Member| {
-                    self.queue.parked()[place].refused_by(&one.client) == Extent::All
-                };
-                if self.members.iter().all(has_refused) {
-                    self.queue.drop_parked(place, Some(Fate::Denied), counts);
-                }
+            if moving.is_empty() {
+                return;
+            }
+            for at in &moving {
+                self.members[*at].passed_chunks += 1;
             }
         }
-        self.handle_members_changed();
+    }
+
+    /// Returns a test of whether the member at a place may pass this chunk.
+    pub fn passes(&self, one: &ParkedChunk) -> impl Fn(&usize) -> bool {
+        let readers = &one.readers;
+        let has_refused = |member: &Member| one.refused_by(&member.client) == Extent::All;
+        let reads_none = move |member: &Member| {
+            readers
+                .excluding
+                .binary_search(&member.terms.rights)
+                .is_ok()
+                || has_refused(member)
+        };
+        // If no member may read a chunk, all must be asked, so that it is dropped.
+        let has_reader = !self.members.iter().all(reads_none);
+        move |&at| {
+            let member = &self.members[at];
+            if member.node.is_none() || has_refused(member) {
+                return member.node.is_some();
+            }
+            has_reader && reads_none(member)
+                || !readers.lineups.is_empty()
+                    && readers
+                        .lineups
+                        .binary_search(&self.lineup(at, &readers.owners))
+                        .is_ok()
+                || self.prefers_others(at, one)
+        }
+    }
+
+    /// A hash of all that decides between a member and these sorted owners, besides refusals.
+    pub fn lineup(&self, at: usize, owners: &[Arc<[u8]>]) -> u64 {
+        let client = &self.members[at].client;
+        let rivals = self.members.iter().filter(|one| {
+            one.node.is_some()
+                && (one.client == *client || owners.binary_search(&one.client).is_ok())
+        });
+        rivals.fold(self.strategy as u64, |hash, one| {
+            XxHash3_64::oneshot_with_seed(hash ^ one.terms.rights, &one.client)
+                .rotate_left(one.is_stalled.into())
+        })
+    }
+
+    /// Tells whether the strategy would rather give each message to a member that has refused none, and may read what this one may.
+    fn prefers_others(&self, at: usize, one: &ParkedChunk) -> bool {
+        let member = &self.members[at];
+        let is_willing = |other: &Member| {
+            other.node.is_some()
+                && one.refused_by(&other.client) == Extent::None
+                && (self.rights.covers(other.terms.rights, member.terms.rights)
+                    || one
+                        .readers
+                        .admitting
+                        .binary_search(&other.terms.rights)
+                        .is_ok())
+        };
+        if self.strategy != ShareStrategy::WaitByTopic {
+            return self.strategy == ShareStrategy::WaitSticky
+                && self.members[..at].iter().any(is_willing);
+        }
+        let owner = one
+            .readers
+            .owners
+            .first()
+            .and_then(|client| self.place_of(client));
+        Slots::of(one).iter().all(|slot| {
+            // The owner nearly always ends this search.
+            let mut others = owner.into_iter().chain(0..self.members.len());
+            others.any(|other| {
+                (self.members[other].rank(slot), other) > (member.rank(slot), at)
+                    && is_willing(&self.members[other])
+            })
+        })
     }
 }
 

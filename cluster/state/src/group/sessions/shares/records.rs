@@ -1,4 +1,4 @@
-//! Converts shared subscriptions to and from snapshot records.
+//! Converts shared subscriptions to and from the records of snapshots, and to those of backups.
 
 use std::sync::Arc;
 
@@ -6,16 +6,17 @@ use bytes::Bytes;
 use flotte_cluster_types::id::NodeRef;
 use flotte_proto::given_record::State;
 use flotte_proto::{
-    FormerMemberRecord, GivenRecord, IntakeReport, JoinShare, LeftOpenRecord, MemberRecord,
-    MoveRecord, MovesRecord, Owner, QueueRecord,
+    BackupShare, GivenRecord, IntakeReport, JoinShare, LeftOpenRecord, MemberRecord, MoveRecord,
+    MovesRecord, Owner, QueueRecord, ShareStrategy,
 };
 
 use super::Shares;
-use super::credit::Credit;
-use super::former::Former;
-use super::member::{Given, Member, Terms};
+use super::former::FormerMembers;
+use super::lane::Lane;
+use super::member::{Credit, Given, Member, Terms};
 use super::moves::Move;
 use super::share::Share;
+use super::switch::Switch;
 use crate::group::sessions::queue::Queue;
 use crate::group::state::node_ref;
 
@@ -75,11 +76,11 @@ impl Shares {
         (share.turn, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         (share.new_waiting, share.queue.denied) = (record.new_waiting, record.denied);
+        (share.lane, share.switch) = (Lane::restored(&record), Switch::restored(record.switch));
+        share.former = FormerMembers::restored(&record.former);
         for one in record.rights {
             share.rights.insert(one.hash, &one.read_rights);
         }
-        (share.lane, share.switch) = (record.lane, record.switch.unwrap_or_default());
-        (share.growth, share.may_grow) = (record.growth, record.may_grow);
         share.merged_lanes = record.merged_lanes;
         for sequence in record.returned {
             share.returned.insert(sequence);
@@ -121,14 +122,6 @@ impl Shares {
             }
             share.members.push(restored);
         }
-        for former in record.former {
-            let node = node_ref(former.owner.unwrap_or_default());
-            let open = former.open.iter();
-            let open = open.map(|one| (one.number, one.sequence)).collect();
-            share
-                .former
-                .insert(bytes(&former.name), Former { node, open });
-        }
         let name = Arc::clone(&share.text);
         self.all.insert(Arc::clone(&name), share);
         Ok(name)
@@ -155,7 +148,7 @@ impl Share {
             version: self.version,
             turn: self.turn as u32,
             members: members.collect(),
-            former: self.former.iter().map(former_record).collect(),
+            former: self.former.records(),
             keys: self.keys.records().collect(),
             returned: self.returned.waiting().iter().copied().collect(),
             next_number: self.next_number,
@@ -163,26 +156,35 @@ impl Share {
             assigned_ms: self.assigned_ms,
             new_waiting: self.new_waiting,
             rights: self.rights.records(),
-            lane: self.lane,
-            growth: self.growth,
-            may_grow: self.may_grow,
             merged_lanes: self.merged_lanes,
-            switch: Some(self.switch).filter(|switch| *switch != Default::default()),
+            switch: self.switch.record(),
+            ..self.lane.record()
         }
     }
-}
 
-fn former_record((name, former): (&Bytes, &Former)) -> FormerMemberRecord {
-    let open = former.open.iter();
-    let open = open.map(|(&number, &sequence)| LeftOpenRecord { number, sequence });
-    FormerMemberRecord {
-        name: name.clone(),
-        owner: Some(Owner {
-            node_id: former.node.node.0,
-            incarnation: former.node.incarnation,
-            epoch: 0,
-        }),
-        open: open.collect(),
+    /// Returns `None` if no member has a durable session.
+    pub fn backup_head(&self) -> Option<BackupShare> {
+        let durable = self.members.iter().filter(|one| one.terms.is_durable);
+        let members = durable.map(Member::backup);
+        // A cluster below feature level 8 may restore the backup. The first durable member that joins sets the strategy again.
+        let strategy = match self.strategy {
+            ShareStrategy::WaitByTopic => ShareStrategy::ByTopic,
+            ShareStrategy::WaitSticky => ShareStrategy::Sticky,
+            other => other,
+        };
+        let head = BackupShare {
+            share: Bytes::copy_from_slice(self.text.as_bytes()),
+            members: members.collect(),
+            strategy: strategy.into(),
+            continued: self.lane.other().is_some(),
+            // A restore then appends the lanes to the old jobs.
+            lane: self
+                .lane
+                .get()
+                .filter(|_| !self.lane.has_old_jobs(&self.queue)),
+            ..BackupShare::default()
+        };
+        (!head.members.is_empty()).then_some(head)
     }
 }
 

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::gaps::renumber_set;
 use super::tracks::{TrackKey, Tracks};
 
 type Client = Arc<[u8]>;
@@ -180,4 +179,22 @@ fn is_refused_by(refused: &BTreeMap<Client, BTreeSet<u64>>, sequence: u64, clien
 fn refusers(refused: &BTreeMap<Client, BTreeSet<u64>>, sequence: u64) -> Vec<Client> {
     let found = refused.iter().filter(|(_, all)| all.contains(&sequence));
     found.map(|(client, _)| Arc::clone(client)).collect()
+}
+
+/// Replaces the sequences below `end`, in a time that grows only with their number.
+pub(super) fn renumber_set(all: &mut BTreeSet<u64>, end: u64, new: impl Fn(u64) -> Option<u64>) {
+    if all.first().is_none_or(|first| *first >= end) {
+        return;
+    }
+    let later = all.split_off(&end);
+    let earlier = std::mem::replace(all, later);
+    if earlier.len() >= all.len() {
+        *all = earlier
+            .into_iter()
+            .filter_map(new)
+            .chain(std::mem::take(all))
+            .collect();
+    } else {
+        all.extend(earlier.into_iter().filter_map(new));
+    }
 }

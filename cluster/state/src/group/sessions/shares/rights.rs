@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotte_cluster_users::topic_rules::RuleIndex;
 use flotte_mqtt::QoS;
-use flotte_proto::{JoinShare, ReadRights, RightsRecord};
+use flotte_proto::{ReadRights, RightsRecord};
 use prost::Message as _;
 
-use super::share::Share;
 use crate::group::sessions::Stored;
 use crate::group::sessions::queue::Queue;
 
@@ -54,6 +53,11 @@ impl KnownRights {
             },
         );
         true
+    }
+
+    /// Forgets the rights that no member has.
+    pub fn retain(&mut self, is_used: impl Fn(u64) -> bool) {
+        self.0.retain(|hash, _| is_used(*hash));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -131,71 +135,5 @@ impl Rights {
                 called.and_then(|topic| message.packet_bytes(topic, qos, limit.subscription_id));
             bytes.is_none_or(|bytes| bytes <= limit.bytes as usize)
         })
-    }
-}
-
-impl Share {
-    /// Call it before the member at this place gets the terms of a join.
-    pub fn learn_rights(&mut self, at: usize, join: &JoinShare) {
-        for other in 0..self.members.len() {
-            if other == at || self.members[other].terms.rights != join.rights {
-                self.recall(other);
-            }
-        }
-        if self.rights.insert(join.rights, &join.read_rights)
-            && let Some(tracks) = &mut self.returned.tracks
-        {
-            tracks.handle_new_rights(join.rights, &self.rights, &self.queue);
-        }
-    }
-
-    /// Like [`KnownRights::excluding`], but faster for a message that has a track.
-    pub fn excluding(&self, sequence: u64) -> Vec<u64> {
-        let tracks = self
-            .returned
-            .tracks
-            .as_ref()
-            .filter(|_| !self.rights.is_empty());
-        match tracks.and_then(|tracks| tracks.key_of(sequence)) {
-            Some(key) => key
-                .excluding
-                .iter()
-                .copied()
-                .filter(|hash| self.rights.contains(*hash))
-                .collect(),
-            None => self.rights.excluding(&self.queue, sequence),
-        }
-    }
-
-    pub fn forget_unused_rights(&mut self) {
-        self.rights
-            .0
-            .retain(|hash, _| self.members.iter().any(|one| one.terms.rights == *hash));
-    }
-
-    /// Lets the messages wait again that this member is only asked about. Its refusals of them will not count.
-    pub fn recall(&mut self, at: usize) {
-        let member = &mut self.members[at];
-        if !self.rights.contains(member.terms.rights) {
-            return;
-        }
-        let assigned = member.unmoved(member.old_rights_end.max(member.repeated_end));
-        let asked = assigned.filter(|(_, sequence)| {
-            self.rights
-                .excludes(member.terms.rights, &self.queue, *sequence)
-        });
-        for (number, sequence) in Vec::from_iter(asked) {
-            member.remove(number);
-            self.returned.insert(sequence);
-        }
-    }
-
-    /// Gives a returning member the messages that it left open, if they still wait and its new rights admit them.
-    pub fn resume(&mut self, at: usize, rights: u64) {
-        self.members[at].resume(|sequence| {
-            let waits = !self.rights.excludes(rights, &self.queue, sequence)
-                && self.returned.remove(sequence);
-            waits.then(|| self.queue.bytes_of(sequence))
-        });
     }
 }

@@ -10,29 +10,37 @@
 //! A QoS 2 message for a member with a durable session goes into that session first: see `moves`. A message that a
 //! member may not read waits for the other members: see `returned` and `rights`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use flotte_cluster_types::id::NodeRef;
 use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::QoS;
+use flotte_proto::chunk_refuser::Extent;
 use flotte_proto::{
-    Fate, LaneGrowth, LeaveShare, MovedCopy, QueueLimits, SettledSession, ShareLane, ShareStrategy,
-    SlotSwitch, SpillRule,
+    Fate, GroupWants, IntakeReport, JoinShare, LaneProgress, LeaveShare, MovedCopy, QueueLimits,
+    SettledRun, SettledSession, ShareStrategy, SpillRule, Wants,
 };
 use smallvec::SmallVec;
 
-use super::super::counts::Counts;
+use super::super::counts::{Counts, is_nearly_full};
 use super::super::queue::{Queue, QueuedCopy};
 use super::super::{Ceiling, PayloadFiles, Stored};
-use super::former::Former;
-use super::member::{Given, Member};
+use super::former::FormerMembers;
+use super::lane::Lane;
+use super::member::{Credit, Given, Member, Terms};
 use super::moves::{Move, Moves};
 use super::returned::Returned;
 use super::rights::KnownRights;
+use super::summary::ShareQueue;
+use super::switch::Switch;
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
+/// The queue keeps this many slots of settled messages, or as many as it has assigned and passed messages.
+pub(super) const GAPS_MAX: u64 = 4_096;
+
+/// This file has its members and what they report. `enqueuing` adds messages, `assigning` gives them to members, `parking` moves
+/// them to the disk, and `records` writes snapshots.
 #[derive(Debug)]
 pub(super) struct Share {
     /// `$share/NAME/FILTER`.
@@ -42,8 +50,8 @@ pub(super) struct Share {
     pub limits: QueueLimits,
     /// The members, in the order in which they joined. With `WaitSticky`, in the order in which they connected.
     pub members: Vec<Member>,
-    /// The clients that have unsubscribed and still hold messages, by name.
-    pub former: BTreeMap<Bytes, Former>,
+    /// The clients that have unsubscribed and still hold messages.
+    pub former: FormerMembers,
     /// Messages that members gave back. These messages are assigned first.
     pub returned: Returned,
     /// The first message number of a new member. A client that leaves and rejoins thus never sees a number reused.
@@ -59,17 +67,12 @@ pub(super) struct Share {
     /// The last assignment may have stopped early for lack of memory. Only the invariants read it, so it is in no snapshot.
     pub may_have_paused: bool,
     pub rights: KnownRights,
-    pub switch: SlotSwitch,
+    pub switch: Switch,
     /// Deduplication keys of messages that may be retried.
     pub keys: OutboxKeys,
     /// The log index at which the share was created.
     pub version: u64,
-    /// Set if this is one lane of the share's queue: see `lanes`.
-    pub lane: Option<ShareLane>,
-    /// Set until added lanes are open: see `growth`.
-    pub growth: Option<LaneGrowth>,
-    /// The queue may get lanes without a request.
-    pub may_grow: bool,
+    pub lane: Lane,
     /// The number of lanes that a restore has merged into this one, or 0. The queue has room for all of them until it is empty.
     pub merged_lanes: u32,
     /// The last member that left was offline, so its session has ended. Only the report of lost messages uses this.
@@ -118,7 +121,7 @@ impl Share {
             queue: Queue::default(),
             limits,
             members: Vec::new(),
-            former: BTreeMap::new(),
+            former: FormerMembers::default(),
             returned: Returned::default(),
             next_number: 0,
             strategy: ShareStrategy::InTurn,
@@ -126,13 +129,11 @@ impl Share {
             assigned_ms: 0,
             new_waiting: 0,
             may_have_paused: true,
-            switch: SlotSwitch::default(),
+            switch: Switch::default(),
             rights: KnownRights::default(),
             keys: OutboxKeys::default(),
             version,
-            lane: None,
-            growth: None,
-            may_grow: false,
+            lane: Lane::default(),
             merged_lanes: 0,
             was_left_offline: false,
         }
@@ -146,127 +147,97 @@ impl Share {
         self.queue.copy(sequence)?.message.as_ref()
     }
 
-    /// Assigns waiting messages to members that have capacity.
-    pub fn deal(&mut self, context: &mut ShareContext<'_>) {
-        self.review_members(context);
-        self.assign(context);
-        while self.pass_over_stalled(context) {
-            self.assign(context);
-        }
-        self.may_have_paused = self.holds_its_part(context.rule, context.now_ms);
-    }
-
-    pub fn assign(&mut self, context: &mut ShareContext<'_>) {
-        let mut passes = 0;
-        while self.has_waiting() && self.with_capacity().next().is_some() {
-            let next = if self.has_affinity() {
-                self.take_bound(&mut passes, context)
-            } else {
-                let sequence = self.take_waiting(context);
-                sequence.and_then(|one| Some((one, self.chosen(one)?)))
-            };
-            let Some((sequence, at)) = next else { return };
-            self.turn = at + 1;
-            if self.strategy == ShareStrategy::WaitSticky {
-                self.assigned_ms = context.now_ms;
-            }
-            let bytes = self.queue.bytes_of(sequence);
-            let member = &mut self.members[at];
-            if let Some(credit) = &mut member.credit {
-                credit.left -= 1;
-            }
-            let qos = self.queue.copy(sequence).map_or(0, |copy| copy.qos);
-            // [MQTT-4.8.2-3]
-            let qos = qos.min(member.terms.options.qos as u8);
-            if qos < QoS::ExactlyOnce as u8 || !member.terms.is_durable {
-                member.give(Given::Here(sequence, qos), bytes);
-            } else if member.terms.is_restricted || member.has_offer() {
-                // Even a member that is no longer restricted gets an offer, so that no move overtakes an earlier offer.
-                member.give(Given::Offered(sequence), bytes);
-            } else {
-                self.begin_move(at, sequence, context);
-                continue;
-            }
-            context.updates.push(Arc::clone(&member.watcher_key));
-        }
-    }
-
-    fn begin_move(&mut self, at: usize, sequence: u64, context: &mut ShareContext<'_>) {
-        let member = &mut self.members[at];
-        let retain = self.queue.copy(sequence).is_some_and(|copy| copy.retain);
-        let key = context.moves.insert(Move {
-            share: Arc::clone(&self.text),
-            version: self.version,
-            sequence,
-            client: Arc::clone(&member.client),
-            epoch: member.epoch,
-            number: member.end(),
-            id: member.terms.id,
-            retain: retain && member.terms.options.retain_as_published,
+    /// Returns `None` if the client has a newer connection.
+    pub fn join(
+        &mut self,
+        join: &JoinShare,
+        node: NodeRef,
+        context: &mut ShareContext<'_>,
+    ) -> Option<GroupWants> {
+        // Added lanes change nothing for the members of the home group, so their open jobs keep their packet ids.
+        let dividing = self.lane.get().filter(|_| self.lane.grown_home().is_none());
+        let terms = Terms::in_lane(join, dividing.map_or(0, |lane| lane.count));
+        let at = self.place_of(&join.client).unwrap_or_else(|| {
+            let member = Member::new(&self.text, &join.client, terms, self.next_number);
+            self.members.push(member);
+            self.members.len() - 1
         });
-        member.give(Given::Moving(key), self.queue.bytes_of(sequence));
-    }
-
-    pub fn has_waiting(&self) -> bool {
-        !self.returned.waiting().is_empty()
-            || self.queue.sent_end() < self.queue.end()
-            || self.has_parked()
-    }
-
-    /// The members with capacity, in round-robin order. Takes linear time if no member has capacity.
-    fn with_capacity(&self) -> impl Iterator<Item = usize> {
-        let count = self.members.len();
-        let in_turn = (0..count).map(move |step| (self.turn + step) % count);
-        in_turn.filter(|at| self.members[*at].has_capacity())
-    }
-
-    /// Chooses the member for a message, among those that have capacity and have not refused it.
-    pub fn chosen(&self, sequence: u64) -> Option<usize> {
-        let is_willing = |at: &usize| self.may_take(&self.members[*at], sequence);
-        let mut open = self.with_capacity().filter(is_willing);
-        match self.strategy {
-            ShareStrategy::LeastInflight => open.min_by_key(|at| self.members[*at].load()),
-            ShareStrategy::Sticky | ShareStrategy::ByTopic => {
-                self.chosen_without_waiting(sequence, open)
+        if self.members[at].epoch > join.epoch {
+            return None;
+        }
+        self.learn_rights(at, join);
+        // An added lane begins with the members of its home group, all offline.
+        let is_loaded =
+            self.members[at].node.is_none() && self.lane.other().is_some_and(|lane| lane.added);
+        let is_new_connection = self.members[at].epoch < join.epoch || is_loaded;
+        if is_new_connection {
+            // The previous connection may still be open, and all of its assigned messages may have been sent.
+            self.leave(at, SentEnd::Unknown, context);
+            self.members[at].credit = join.credit.map(|left| Credit { taken_end: 0, left });
+            if join.resumes {
+                self.resume(at, join.rights);
+                context
+                    .updates
+                    .push(Arc::clone(&self.members[at].watcher_key));
             }
-            ShareStrategy::WaitByTopic | ShareStrategy::WaitSticky => self
-                .member_of(sequence)
-                .filter(|at| self.is_open_for(*at, sequence)),
-            ShareStrategy::InTurn => open.next(),
+        }
+        if needs_queue(join) {
+            (self.limits, self.strategy) = (join.limits.unwrap_or_default(), join.strategy());
+        }
+
+        let member = &mut self.members[at];
+        let keeps_rights = terms.rights != 0 && terms.rights == member.terms.rights;
+        member.connect(join.epoch, node, terms);
+        if !keeps_rights {
+            self.forget_refusals(&join.client);
+        }
+        self.drop_refused_by_all(context.counts);
+        if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
+            self.move_to_end(at);
+        } else if is_new_connection {
+            self.spread_turns(join);
+        }
+        Some(self.wanted())
+    }
+
+    /// Call it before the member at this place gets the terms of a join.
+    fn learn_rights(&mut self, at: usize, join: &JoinShare) {
+        for other in 0..self.members.len() {
+            if other == at || self.members[other].terms.rights != join.rights {
+                self.recall(other);
+            }
+        }
+        if self.rights.insert(join.rights, &join.read_rights)
+            && let Some(tracks) = &mut self.returned.tracks
+        {
+            tracks.handle_new_rights(join.rights, &self.rights, &self.queue);
         }
     }
 
-    /// Tells whether a member has not refused this message, and would pass no parked one with it.
-    pub fn may_take(&self, member: &Member, sequence: u64) -> bool {
-        sequence < self.queue.mark(member.passed_chunks)
-            && !self.returned.is_refused_by(sequence, &member.client)
-    }
-
-    pub fn is_open_for(&self, at: usize, sequence: u64) -> bool {
-        self.members[at].has_capacity() && self.may_take(&self.members[at], sequence)
-    }
-
-    /// Takes the next waiting message that has not expired, and that a member with capacity has not refused.
-    fn take_waiting(&mut self, context: &mut ShareContext<'_>) -> Option<u64> {
-        loop {
-            let open = self.members.iter().filter(|member| member.has_capacity());
-            let mut open =
-                open.map(|member| (&member.client, self.queue.mark(member.passed_chunks)));
-            let sequence = if let Some(sequence) = self.returned.take(open.clone()) {
-                sequence
-            } else {
-                let next = self.queue.sent_end();
-                let is_taken = !self.has_parked() || open.any(|(_, end)| next < end);
-                (is_taken && next < self.queue.head_end()).then_some(())?;
-                self.queue.note_sent(next + 1);
-                next
-            };
-            match self.message(sequence) {
-                Some(message) if !message.is_expired(context.now_ms) => return Some(sequence),
-                Some(_) => self.done(sequence, Fate::Expired, context.counts),
-                None => {}
-            }
+    /// Lets the messages wait again that this member is only asked about. Its refusals of them will not count.
+    fn recall(&mut self, at: usize) {
+        let member = &mut self.members[at];
+        if !self.rights.contains(member.terms.rights) {
+            return;
         }
+        let assigned = member.unmoved(member.old_rights_end.max(member.repeated_end));
+        let asked = assigned.filter(|(_, sequence)| {
+            self.rights
+                .excludes(member.terms.rights, &self.queue, *sequence)
+        });
+        for (number, sequence) in Vec::from_iter(asked) {
+            member.remove(number);
+            self.returned.insert(sequence);
+        }
+    }
+
+    /// Gives a returning member the messages that it left open, if they still wait and its new rights admit them.
+    fn resume(&mut self, at: usize, rights: u64) {
+        self.members[at].resume(|sequence| {
+            let waits = !self.rights.excludes(rights, &self.queue, sequence)
+                && self.returned.remove(sequence);
+            waits.then(|| self.queue.bytes_of(sequence))
+        });
     }
 
     pub fn done(&mut self, sequence: u64, fate: Fate, counts: &mut Counts) {
@@ -282,7 +253,7 @@ impl Share {
             self.members[at].full_since_ms = 0;
         }
         for run in &settled.runs {
-            self.prolong_switch(context.now_ms);
+            self.switch.prolong(context.now_ms);
             let end = run.first.saturating_add(run.count.into());
             let open = self.members[at].given(run.first).map(|(number, ..)| number);
             let open: SmallVec<[u64; 8]> = open.take_while(|number| *number < end).collect();
@@ -335,6 +306,45 @@ impl Share {
         self.deal(context);
     }
 
+    /// Applies the report of a connected member.
+    fn handle_intake(&mut self, at: usize, report: IntakeReport, context: &mut ShareContext<'_>) {
+        let IntakeReport {
+            taken_end,
+            credit,
+            gives_back,
+        } = report;
+        // The repeats of a previous connection stay, and use no credit.
+        let untaken = taken_end.max(self.members[at].repeated_end);
+        if let Some(random) = gives_back {
+            for (number, sequence) in Vec::from_iter(self.members[at].unmoved(untaken)) {
+                self.members[at].remove(number);
+                self.returned.insert(sequence);
+            }
+            // The member's node has ignored all updates since it proposed this.
+            context
+                .updates
+                .push(Arc::clone(&self.members[at].watcher_key));
+            // Otherwise all lanes would try the same member next.
+            self.turn = random as usize % self.members.len();
+        }
+        let member = &mut self.members[at];
+        let used = member.unmoved(untaken).count();
+        member.credit = Some(Credit {
+            taken_end,
+            left: credit.saturating_sub(used as u32),
+        });
+    }
+
+    /// Records outcomes for the former member with this name, if there is one.
+    pub fn settle_former(&mut self, name: &[u8], runs: &[SettledRun], counts: &mut Counts) {
+        for (sequence, fate) in self.former.settle(name, runs) {
+            match fate {
+                Fate::Returned | Fate::Deferred => self.give_back(sequence, Fate::Denied, counts),
+                fate => self.done(sequence, fate, counts),
+            }
+        }
+    }
+
     /// Lets a message wait for a member, connected or not. Drops it with this fate if all have refused it.
     pub fn give_back(&mut self, sequence: u64, fate: Fate, counts: &mut Counts) {
         self.returned.insert(sequence);
@@ -357,7 +367,9 @@ impl Share {
     pub fn leave(&mut self, at: usize, sent_end: SentEnd, context: &mut ShareContext<'_>) {
         let counts = &mut *context.counts;
         self.recall(at);
-        self.withdraw_clearance(at);
+        let has_affinity = self.has_affinity();
+        self.lane
+            .withdraw_clearance(&mut self.members, at, has_affinity);
         let taken_end = self.members[at]
             .credit
             .map_or(u64::MAX, |one| one.taken_end);
@@ -408,6 +420,69 @@ impl Share {
         self.turn -= usize::from(self.turn > at);
         self.forget_refusals(&former.client);
         self.drop_refused_by_all(counts);
+    }
+
+    /// Forgets what a member has refused, because it has other rights or was removed.
+    fn forget_refusals(&mut self, client: &[u8]) {
+        self.returned.forget_member(client);
+        self.queue.forget_refuser(client);
+        self.rights
+            .retain(|hash| self.members.iter().any(|one| one.terms.rights == hash));
+    }
+
+    /// Call it after a member has joined or was removed. Drops what all members have refused.
+    fn drop_refused_by_all(&mut self, counts: &mut Counts) {
+        if self.may_drop_refused() {
+            for sequence in self.returned.refused_by_all(self.members.len()) {
+                self.done(sequence, Fate::Denied, counts);
+            }
+            for place in (0..self.queue.parked().len()).rev() {
+                let has_refused = |one: &Member| {
+                    self.queue.parked()[place].refused_by(&one.client) == Extent::All
+                };
+                if self.members.iter().all(has_refused) {
+                    self.queue.drop_parked(place, Some(Fate::Denied), counts);
+                }
+            }
+        }
+        self.handle_members_changed();
+    }
+
+    /// Frees the slots of settled messages. The queue keeps them while an earlier message is unsettled, and that can last for ever.
+    /// So the assigned and passed messages get new sequences without gaps, in the same order. This takes time linear in their number,
+    /// and runs so rarely that the time for each settled message is constant.
+    pub fn close_gaps(&mut self, moves: &mut Moves) {
+        let gaps = self.queue.gaps();
+        let messages = self
+            .queue
+            .sent_end()
+            .saturating_sub(self.queue.first() + gaps);
+        // Such a member proves feature level 8.
+        let is_known = || self.members.iter().any(|one| one.terms.counts_open);
+        if gaps <= GAPS_MAX.max(messages) || !is_known() {
+            return;
+        }
+        let end = self.queue.sent_end();
+        let old = self.queue.close_gaps(end);
+        self.renumber(&old, end, moves);
+    }
+
+    /// Tells all holders that the messages below `end`, with the sequences `old`, are now numbered from the front of the queue.
+    pub fn renumber(&mut self, old: &[u64], end: u64, moves: &mut Moves) {
+        let first = self.queue.first();
+        let new = |sequence: u64| {
+            if sequence >= end {
+                Some(sequence)
+            } else {
+                Some(first + old.binary_search(&sequence).ok()? as u64)
+            }
+        };
+        self.returned.renumber(end, new);
+        moves.renumber(&self.text, new);
+        for member in &mut self.members {
+            member.renumber(new);
+        }
+        self.former.renumber(new);
     }
 
     /// Finishes a move, whether the chosen member's session has taken the message or not.
@@ -473,10 +548,131 @@ impl Share {
         fits.collect()
     }
 
+    /// Only the home group knows whether the share has members.
+    pub fn is_unused(&self) -> bool {
+        self.members.is_empty() && self.lane.other().is_none()
+    }
+
+    pub fn wanted(&self) -> GroupWants {
+        let wants = match self.limits.qos0 {
+            true => Wants::All,
+            false => Wants::Reliable,
+        };
+        // A message for a missing lane would pass the queue by.
+        let lane = self
+            .lane
+            .get()
+            .filter(|_| !self.lane.awaits_cut())
+            .unwrap_or_default();
+        GroupWants {
+            wants: wants.into(),
+            version: self.version,
+            lanes: lane.count,
+            added: if lane.added { lane.generation } else { 0 },
+        }
+    }
+
+    pub fn has_durable_member(&self) -> bool {
+        self.members.iter().any(|one| one.terms.is_durable)
+    }
+
+    /// How far this lane has come, if its home is another group.
+    pub fn progress(&self) -> Option<LaneProgress> {
+        self.lane.other().map(|lane| LaneProgress {
+            generation: lane.generation,
+            version: self.version,
+            sent_end: self.queue.sent_end(),
+        })
+    }
+
+    pub fn is_sticky(&self) -> bool {
+        matches!(
+            self.strategy,
+            ShareStrategy::Sticky | ShareStrategy::WaitSticky
+        )
+    }
+
+    /// Statistics of the queue and the members.
+    pub fn holds(&self) -> ShareQueue {
+        let connected = self
+            .members
+            .iter()
+            .filter(|member| member.node.is_some())
+            .count();
+        let unsent = self.queue.end() - self.queue.sent_end();
+        ShareQueue {
+            share: self.text.as_ref().to_owned(),
+            connected,
+            away: self.members.len() - connected,
+            messages: self.queue.len().into(),
+            waiting: unsent
+                + self.queue.parked_size().copies
+                + self.returned.waiting().len() as u64,
+            bytes: self.queue.bytes(),
+            overflowed: self.queue.overflowed(),
+            denied: self.queue.denied.into(),
+            is_nearly_full: is_nearly_full(&self.queue, &self.own_limits()),
+            oldest_ms: self.queue.oldest_ms(),
+            lane: self.lane.get(),
+            old_jobs: self.lane.old_jobs(&self.queue),
+        }
+    }
+
     /// Ends the share and drops its queued messages.
     pub fn end(self, counts: &mut Counts) {
         self.queue.end_all_but(0, counts);
     }
+
+    /// Panics if an invariant is broken. For tests.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn check_invariants(&self, moves: &Moves) {
+        use super::super::queue::Stage;
+        use super::assigning::PASSES_MAX;
+
+        self.queue.check_invariants();
+        let mut known = self.returned.waiting().clone();
+        let mut add = |sequence| assert!(known.insert(sequence), "duplicate {sequence}");
+        for (at, member) in self.members.iter().enumerate() {
+            let passed = self
+                .queue
+                .parked()
+                .iter()
+                .take_while(|one| self.passes(one)(&at));
+            assert_eq!(member.passed_chunks, passed.count());
+            assert!(member.node.is_some() || member.terms.is_durable && member.load() == 0);
+            for (_, given, _) in member.given(0) {
+                match given {
+                    Given::Here(sequence, _) | Given::Offered(sequence) => add(sequence),
+                    Given::Moving(key) => assert!(moves.get(key).is_some()),
+                    Given::Moved => {}
+                }
+            }
+        }
+        self.former.sequences().for_each(&mut add);
+        let moving = moves.iter().filter(|(_, one)| one.share == self.text);
+        moving.for_each(|(_, one)| add(one.sequence));
+        let first = self.queue.first();
+        let sent = (first..self.queue.sent_end()).filter(|sequence| {
+            let copy = self.queue.copy(*sequence);
+            copy.is_some_and(|copy| copy.stage != Stage::Done)
+        });
+        assert!(sent.eq(known), "every assigned message has a holder");
+        let is_held_up = self.is_due(SpillRule::default(), 0)
+            && (self.returned.waiting().len() >= PASSES_MAX || self.may_have_paused)
+            || self.waits_for_parking()
+            || self.switch.is_holding(&self.queue, self.strategy);
+        let unsent = (self.queue.sent_end()..self.queue.head_end()).filter(|_| !is_held_up);
+        let mut waiting = self.returned.waiting().iter().copied().chain(unsent);
+        let is_idle = waiting.all(|sequence| self.chosen(sequence).is_none());
+        assert!(is_idle, "nothing waits while a member can take it");
+        assert!(
+            !self.may_drop_refused() || self.returned.refused_by_all(self.members.len()).is_empty()
+        );
+    }
+}
+
+pub(super) fn needs_queue(join: &JoinShare) -> bool {
+    join.durable && (join.options & 3 > 0 || join.limits.is_some_and(|limits| limits.qos0))
 }
 
 fn ids(id: u32) -> SmallVec<[u32; 1]> {

@@ -1,6 +1,6 @@
 //! A set of hash slots.
 
-use crate::group::sessions::queue::ParkedChunk;
+use crate::group::sessions::queue::{ParkedChunk, Queue};
 
 /// `WaitByTopic` assigns this many hash slots to the members, instead of single topics. It must be the same in all versions.
 pub(super) const SLOTS: u32 = 4_096;
@@ -63,4 +63,31 @@ impl Slots {
             .for_each(|(own, other)| *own |= other);
         self.0 != before
     }
+}
+
+/// The slot for all messages of a publisher. It is never 0, and must be the same in all versions.
+pub fn slot_of_publisher(client: &[u8]) -> u32 {
+    1 + crc32fast::hash(client) % (SLOTS - 1)
+}
+
+pub(super) fn slot_of(queue: &Queue, sequence: u64) -> u32 {
+    let message = queue.copy(sequence).and_then(|copy| copy.message.as_ref());
+    match message.map_or(0, |message| message.slot()) {
+        0 => topic_hash(queue, sequence) % SLOTS,
+        slot => slot,
+    }
+}
+
+pub(super) fn topic_hash(queue: &Queue, sequence: u64) -> u32 {
+    let message = queue.copy(sequence).and_then(|copy| copy.message.as_ref());
+    message.map_or(0, |message| crc32fast::hash(message.topic()))
+}
+
+/// Rendezvous hash of a topic and a member, so few topics move when members change. It must be the same in all versions.
+pub(super) fn score(topic: u32, client_hash: u32) -> u64 {
+    // The finalizer of SplitMix64.
+    let value = u64::from(topic) << 32 | u64::from(client_hash);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
 }

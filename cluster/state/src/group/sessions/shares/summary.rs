@@ -2,9 +2,6 @@
 
 use flotte_proto::ShareLane;
 
-use super::super::counts::is_nearly_full;
-use super::share::Share;
-
 /// A shared subscription as operators see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareQueue {
@@ -29,32 +26,4 @@ pub struct ShareQueue {
     pub lane: Option<ShareLane>,
     /// In the home group, the jobs that added lanes wait for.
     pub old_jobs: Option<u64>,
-}
-
-impl Share {
-    /// Statistics of the queue and the members.
-    pub fn holds(&self) -> ShareQueue {
-        let connected = self
-            .members
-            .iter()
-            .filter(|member| member.node.is_some())
-            .count();
-        let unsent = self.queue.end() - self.queue.sent_end();
-        ShareQueue {
-            share: self.text.as_ref().to_owned(),
-            connected,
-            away: self.members.len() - connected,
-            messages: self.queue.len().into(),
-            waiting: unsent
-                + self.queue.parked_size().copies
-                + self.returned.waiting().len() as u64,
-            bytes: self.queue.bytes(),
-            overflowed: self.queue.overflowed(),
-            denied: self.queue.denied.into(),
-            is_nearly_full: is_nearly_full(&self.queue, &self.own_limits()),
-            oldest_ms: self.queue.oldest_ms(),
-            lane: self.lane,
-            old_jobs: self.old_jobs(),
-        }
-    }
 }

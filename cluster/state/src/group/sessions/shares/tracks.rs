@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::gaps::renumber_set;
+use super::returned::renumber_set;
 use super::rights::KnownRights;
 use crate::group::sessions::queue::Queue;
 

@@ -1,8 +1,8 @@
 //! Slow and silent members, and long queues.
 
-use super::super::affinity::PASSES_MAX;
-use super::super::gaps::GAPS_MAX;
-use super::super::stalls::STALL_MS;
+use super::super::assigning::PASSES_MAX;
+use super::super::member::STALL_MS;
+use super::super::share::GAPS_MAX;
 use super::*;
 
 /// A join at feature level 8, to a queue without limits.

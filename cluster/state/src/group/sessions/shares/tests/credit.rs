@@ -1,5 +1,6 @@
 //! Members whose nodes take jobs and grant credit.
 
+use super::super::member::Terms;
 use super::*;
 
 fn taking(client: &str, qos: u32, credit: u32) -> JoinShare {

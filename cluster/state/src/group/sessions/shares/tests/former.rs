@@ -1,6 +1,6 @@
 //! Tests of the messages that a client holds after its UNSUBSCRIBE.
 
-use super::super::gaps::GAPS_MAX;
+use super::super::share::GAPS_MAX;
 use super::*;
 
 const FORMER: &str = "d\0former";
