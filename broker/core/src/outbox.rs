@@ -88,7 +88,7 @@ pub async fn publish(
 }
 
 /// Tells whether a will of this QoS, and the publishes on its topic, are [ordered](Message::is_ordered). A will of QoS 0 takes the
-/// direct way, so nothing overtakes it.
+/// direct way, unless the retained store orders it.
 pub(crate) fn is_ordered(shared: &Shared, will_qos: u32) -> bool {
     will_qos > 0 && shared.cluster().feature_level() >= FeatureLevel::ORDERED_MESSAGES
 }
@@ -103,6 +103,7 @@ fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
 fn done() -> AllEnqueued {
     AllEnqueued {
         is_done: futures::future::ready(true).boxed(),
+        route_qos: None,
         attempt: None,
     }
 }
@@ -146,6 +147,7 @@ async fn route(
                     "was published, but a newer message stays retained",
                 );
             }
+            Ok((_, RetainResult::Finished)) => return Some(done()),
             // The next attempt finds the group of the new pattern.
             Ok((_, RetainResult::Moved)) | Err(_) => return None,
             Ok((index, stored)) => message.handle_retained(index, stored),
@@ -171,7 +173,11 @@ async fn route(
     // When an incarnation ends, its links close and the wait ends although the message may not be enqueued.
     let is_same_start = move || start.is_some() && shared.cluster().me() == start;
     let is_done = async move { enqueued.await.is_ok() && is_same_start() }.boxed();
-    Some(AllEnqueued { is_done, attempt })
+    Some(AllEnqueued {
+        is_done,
+        route_qos: Some(message.route_qos()),
+        attempt,
+    })
 }
 
 /// The shared subscriptions that have got this message before, in a queue with another number of lanes. The routes decide whom to ask,

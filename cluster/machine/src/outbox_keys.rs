@@ -49,6 +49,13 @@ impl OutboxKeys {
         keys.is_some_and(|keys| key.key < keys.floor || keys.taken.contains_key(&key.key))
     }
 
+    /// Whether a later key has shown that this one has left its outbox.
+    pub fn is_finished(&self, key: &OutboxKey) -> bool {
+        self.groups
+            .get(&key.group)
+            .is_some_and(|keys| key.key < keys.floor)
+    }
+
     pub fn records(&self) -> impl Iterator<Item = OutboxKeysRecord> {
         self.groups.iter().map(|(group, keys)| OutboxKeysRecord {
             group: *group,

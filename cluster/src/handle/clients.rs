@@ -167,10 +167,20 @@ impl Cluster {
             && incarnation.kicks.handovers.is_finished(client)
     }
 
-    /// Call this before [`Cluster::close`]. If the client connects again at once, its CONNACK waits for `enqueued`.
-    pub fn hand_over(&self, client: Bytes, enqueued: BoxFuture<'static, ()>) {
+    /// Call this before [`Cluster::close`]. If the client connects again at once, its CONNACK waits for `enqueued`. `orphans`
+    /// resolves when the publishes that still wait are routed.
+    pub fn hand_over(
+        &self,
+        client: Bytes,
+        epoch: u64,
+        enqueued: BoxFuture<'static, ()>,
+        orphans: Option<BoxFuture<'static, ()>>,
+    ) {
         if let Some(incarnation) = self.node.incarnation() {
-            incarnation.kicks.handovers.add(client, enqueued);
+            incarnation
+                .kicks
+                .handovers
+                .add(client, epoch, enqueued, orphans);
         }
     }
 

@@ -21,6 +21,12 @@ impl Cluster {
         Some(incarnation.kicks.handovers.hold_uncommitted(client))
     }
 
+    /// Tells whether this node holds an [`Uncommitted`] of the client.
+    pub fn has_uncommitted(&self, client: &[u8]) -> bool {
+        let incarnation = self.node.incarnation();
+        incarnation.is_some_and(|one| one.kicks.handovers.answer(client).uncommitted)
+    }
+
     /// Waits until no other node that is Up has such a message from a connection before `epoch`. It asks all nodes, because the
     /// client may have moved several times. Returns `false` if some are stuck.
     pub async fn await_uncommitted(&self, client: Bytes, epoch: u64) -> bool {

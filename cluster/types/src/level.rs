@@ -157,6 +157,10 @@ impl FeatureLevel {
     /// The epochs of a new group begin at the time, so they are above those of a cluster that it replaces.
     pub const TIMED_EPOCHS: FeatureLevel = FeatureLevel(11);
 
+    /// The retained store records each message that has taken the ordered way, and the repeat of a will takes the way of its first
+    /// attempt.
+    pub const STEADY_ORDER: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

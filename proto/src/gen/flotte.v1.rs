@@ -1702,7 +1702,7 @@ pub struct RetainedMessage {
     /// The message is a will that was held back. Apply sets it. From feature level 8 on.
     #[prost(bool, tag = "7")]
     pub held_will: bool,
-    /// Since level 10: the reply to its Retain was ORDERED. Apply sets it.
+    /// Since level 10: the reply to its Retain was ORDERED. Apply sets it. Since level 11, a Retain sets it for ordered QoS 0.
     #[prost(bool, tag = "8")]
     pub ordered: bool,
 }
@@ -1821,6 +1821,8 @@ pub mod retain_reply {
         /// Since level 10: stored or deleted, and the publisher retains on this topic both at QoS 0 and at a higher QoS.
         Ordered = 62,
         OrderedUnmatched = 63,
+        /// Since level 11, for the repeat of a QoS 0 will: nothing changed, and the will must not be routed, because it has left its outbox.
+        Finished = 64,
     }
     impl Result {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1837,6 +1839,7 @@ pub mod retain_reply {
                 Self::Moved => "MOVED",
                 Self::Ordered => "ORDERED",
                 Self::OrderedUnmatched => "ORDERED_UNMATCHED",
+                Self::Finished => "FINISHED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1850,6 +1853,7 @@ pub mod retain_reply {
                 "MOVED" => Some(Self::Moved),
                 "ORDERED" => Some(Self::Ordered),
                 "ORDERED_UNMATCHED" => Some(Self::OrderedUnmatched),
+                "FINISHED" => Some(Self::Finished),
                 _ => None,
             }
         }

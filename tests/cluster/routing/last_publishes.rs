@@ -163,3 +163,38 @@ fn a_reconnect_waits_for_the_retained_message_on_a_stalled_link() {
         cluster.nodes[hung].resume();
     });
 }
+
+#[test]
+fn a_new_connection_waits_for_a_qos_0_will_on_a_stalled_link() {
+    block_on(async {
+        let cluster = Cluster::start_steady();
+        let (here, hung) = (cluster.leader(), cluster.follower());
+        let open = async |node, hello| reconnect(cluster.mqtt(node), Version::V5, hello).await;
+        let mut witness = open(here, connect("witness")).await;
+        witness.subscribe("#", 0).await;
+        let mut reader = open(hung, connect("reader")).await;
+        reader.subscribe("status", 0).await;
+        let _first = open(here, connect("device").will(will("status", "off"))).await;
+        cluster.nodes[hung].pause();
+        let mut second = open(here, connect("device")).await;
+        second.send(publish("data").payload("new")).await;
+        witness.take("off").await;
+        let resumed = async {
+            tokio::time::sleep(2 * QUICK).await;
+            // The link ends if a slow machine has let the node go Down.
+            let is_down = cluster
+                .state(here, hung)
+                .unwrap()
+                .eq_ignore_ascii_case("down");
+            let resumed_at = Instant::now();
+            cluster.nodes[hung].resume();
+            (resumed_at, is_down)
+        };
+        let arrived = async {
+            witness.take("new").await;
+            Instant::now()
+        };
+        let ((resumed_at, is_down), arrived_at) = tokio::join!(resumed, arrived);
+        assert!(arrived_at > resumed_at || is_down);
+    });
+}

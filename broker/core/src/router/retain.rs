@@ -38,7 +38,7 @@ pub fn retain_command(message: &Outgoing, refusal: RetainRefusal) -> Retain {
             publisher: message.publisher.as_bytes().clone(),
             expires_at_ms: 0,
             held_will: false,
-            ordered: false,
+            ordered: message.route_qos() > message.qos,
         }),
         expiry_ms: message.expires_at_ms.map(left),
         outbox_key: message.dedup_key,

@@ -96,7 +96,8 @@ impl Shared {
         })
     }
 
-    /// Commits a Close after the client's publishes are enqueued, so that it does not overtake them.
+    /// Commits a Close after the client's publishes are enqueued, so that it does not overtake them. Until then the group does
+    /// not know that they are in flight, so this node remembers it for the client's next connection.
     pub fn commit_close_behind(
         self: &Arc<Self>,
         enqueued: futures::future::BoxFuture<'static, ()>,
@@ -104,9 +105,11 @@ impl Shared {
     ) -> tokio::task::JoinHandle<()> {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let shared = Arc::clone(self);
+        let uncommitted = self.cluster().hold_uncommitted(close.client.clone());
         tokio::spawn(async move {
             let _ = tokio::time::timeout(CLOSE_WAIT, enqueued).await;
             let _ = shared.cluster().close(close).await;
+            drop(uncommitted);
             shared.closing.fetch_sub(1, Ordering::AcqRel);
         })
     }

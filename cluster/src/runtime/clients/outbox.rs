@@ -56,6 +56,7 @@ pub fn publish_returned(
                     let began = Instant::now();
                     let wanted = Box::new(move || began.elapsed() < limit);
                     if let Some(one) = local.publish_outbox(*message, key, wanted).await {
+                        let one = after_arrival(one).await;
                         // A message that has left the outbox is not repeated, even if a later one fails.
                         let finished =
                             finish_message(Arc::clone(&incarnation), group, key.key, one);
@@ -72,6 +73,14 @@ pub fn publish_returned(
         let _ = routed.send(result);
     });
     all_routed
+}
+
+/// Waits until a routed message has arrived, if later messages could pass it.
+async fn after_arrival(mut routed: AllEnqueued) -> AllEnqueued {
+    if routed.route_qos.is_some_and(OutboxFirst::awaits_arrival) {
+        routed.is_done = Box::pin(std::future::ready(routed.is_done.await));
+    }
+    routed
 }
 
 /// Commits that a message is enqueued, once it is. Without this commit it is published again, and nodes drop it as a duplicate.

@@ -1,14 +1,14 @@
 //! What the connections of a client have left in flight at this node. The answer to a kick waits for it or reports it. Otherwise a
 //! client that publishes and reconnects at once would overtake its own messages, and the fences would drop them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotte_cluster_process::task::Tasks;
 use flotte_cluster_steps::clients::publisher::limits::{HANDOVER_KEPT, HANDOVER_WAIT};
 use flotte_proto::KickResponse;
-use futures::future::{BoxFuture, FutureExt, WeakShared, join_all};
+use futures::future::{BoxFuture, FutureExt, OptionFuture, WeakShared, join_all};
 use parking_lot::Mutex;
 
 /// Has an entry for each client with something in flight.
@@ -22,17 +22,16 @@ struct Clients(Arc<Mutex<HashMap<Bytes, Left>>>);
 
 #[derive(Default)]
 struct Left {
-    /// The publishes of the connections that have closed within [`HANDOVER_KEPT`], the oldest first. A task owns each future, because
-    /// it can refer to the incarnation.
-    enqueued: VecDeque<WeakShared<BoxFuture<'static, ()>>>,
+    /// The publishes of closed connections, by epoch. A task owns each future, because it can refer to the incarnation.
+    enqueued: BTreeMap<u64, WeakShared<BoxFuture<'static, ()>>>,
     /// The number of [`Uncommitted`].
     uncommitted: u32,
     /// Those of them that are stuck.
     stuck: u32,
 }
 
-/// Stands for a connection that has acknowledged messages before their commit. Drop it when the connection is closed and they are
-/// committed.
+/// Stands for a connection that has acknowledged messages before their commit, or whose Close waits for its messages. Drop it when the
+/// connection is closed and they are committed.
 pub struct Uncommitted {
     clients: Clients,
     client: Bytes,
@@ -45,15 +44,22 @@ impl Handovers {
         Self { clients, tasks }
     }
 
-    /// `enqueued` runs only if somebody waits for it.
-    pub fn add(&self, client: Bytes, enqueued: BoxFuture<'static, ()>) {
+    /// `enqueued` runs only if somebody waits for it. It is kept for [`HANDOVER_KEPT`], and until the `orphans` are routed.
+    pub fn add(
+        &self,
+        client: Bytes,
+        epoch: u64,
+        enqueued: BoxFuture<'static, ()>,
+        orphans: Option<BoxFuture<'static, ()>>,
+    ) {
         let (enqueued, clients) = (enqueued.shared(), self.clients.clone());
         let weak = enqueued.downgrade().expect("it has not run yet");
-        clients.change(&client, |left| left.enqueued.push_back(weak));
+        clients.change(&client, |left| drop(left.enqueued.insert(epoch, weak)));
         self.tasks.spawn(async move {
             tokio::time::sleep(HANDOVER_KEPT).await;
+            OptionFuture::from(orphans).await;
             drop(enqueued);
-            clients.change(&client, |left| drop(left.enqueued.pop_front()));
+            clients.change(&client, |left| drop(left.enqueued.remove(&epoch)));
         });
     }
 
@@ -69,14 +75,14 @@ impl Handovers {
     /// Waits for the publishes of a client. Gives up in time for the answer to a kick.
     pub async fn finish(&self, client: &[u8]) {
         let enqueued = self.clients.read(client, |left| left.enqueued.clone());
-        let all = join_all(enqueued.iter().filter_map(WeakShared::upgrade));
+        let all = join_all(enqueued.values().filter_map(WeakShared::upgrade));
         let _ = tokio::time::timeout(HANDOVER_WAIT, all).await;
     }
 
     /// Tells whether [`Handovers::finish`] has seen the end of all publishes of a client.
     pub fn is_finished(&self, client: &[u8]) -> bool {
         let enqueued = self.clients.read(client, |left| left.enqueued.clone());
-        let mut all = enqueued.iter().filter_map(WeakShared::upgrade);
+        let mut all = enqueued.values().filter_map(WeakShared::upgrade);
         all.all(|one| one.peek().is_some())
     }
 
@@ -135,7 +141,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stuck_publish_delays_a_kick_only_for_a_while() {
         let handovers = Handovers::new(Tasks::new(CancellationToken::new()));
-        handovers.add("c".into(), std::future::pending().boxed());
+        handovers.add("c".into(), 1, std::future::pending().boxed(), None);
         let began = Instant::now();
         handovers.finish(b"other").await;
         assert!(began.elapsed().is_zero());
@@ -143,6 +149,18 @@ mod tests {
         assert_eq!(began.elapsed(), HANDOVER_WAIT);
         assert!(!handovers.is_finished(b"c") && handovers.is_finished(b"other"));
         tokio::time::sleep(HANDOVER_KEPT).await;
+        assert!(handovers.clients.0.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handover_is_unfinished_as_long_as_its_orphans_wait() {
+        let handovers = Handovers::new(Tasks::new(CancellationToken::new()));
+        let orphans = tokio::time::sleep(3 * HANDOVER_KEPT).boxed();
+        handovers.add("c".into(), 1, std::future::pending().boxed(), Some(orphans));
+        handovers.add("c".into(), 2, std::future::pending().boxed(), None);
+        tokio::time::sleep(2 * HANDOVER_KEPT).await;
+        assert!(!handovers.is_finished(b"c"));
+        tokio::time::sleep(2 * HANDOVER_KEPT).await;
         assert!(handovers.clients.0.lock().is_empty());
     }
 

@@ -2,10 +2,14 @@
 //! such messages must be *ordered* (P6). A client that keeps to one way pays nothing.
 
 use flotte_proto::retain_reply::Result as Outcome;
-use flotte_proto::{MixedTopicsRecord, RetainedMessage};
+use flotte_proto::{MixedTopicsRecord, OutboxKey, RetainedMessage};
 
 use super::Retained;
 use crate::client_topics::ClientTopics;
+use crate::outbox_keys::OutboxKeys;
+
+/// This bit in the group id of a key records that its will was ordered.
+const ORDERED_KEYS: u32 = 1 << 28;
 
 type Pairs = ClientTopics<4_096>;
 
@@ -19,7 +23,8 @@ pub struct MixedTopics {
 }
 
 impl MixedTopics {
-    /// Call before `message` replaces `former`. Returns whether it must be ordered.
+    /// Call before `message` replaces `former`. Returns whether it must be ordered. That holds if it is marked as
+    /// ordered already, because a later message, such as a will, must not pass it.
     pub fn handle_retain(&mut self, message: &RetainedMessage, former: Option<&Retained>) -> bool {
         let is_own = |former: &Retained| former.publisher() == message.publisher;
         if let Some(other) = former.filter(|former| former.is_ordered() && !is_own(former)) {
@@ -28,7 +33,8 @@ impl MixedTopics {
         let shown = former
             .filter(|former| is_own(former))
             .map(|former| former.is_ordered() || (former.qos() == 0) != (message.qos == 0));
-        let is_mixed = shown.unwrap_or_else(|| self.is_recorded_as_mixed(message));
+        let is_mixed =
+            message.ordered || shown.unwrap_or_else(|| self.is_recorded_as_mixed(message));
         if message.payload.is_empty() {
             let pairs = match (is_mixed, message.qos) {
                 (true, _) => &mut self.mixed,
@@ -38,6 +44,29 @@ impl MixedTopics {
             pairs.insert(&message.publisher, &message.topic);
         }
         is_mixed
+    }
+
+    /// Returns whether a message with a key is ordered. The repeat of a QoS 0 will must take the way of its first attempt, because
+    /// only the destinations on that way know its key. Returns `None` if that will is finished, so that its way is forgotten. Call it
+    /// before the key is added to `keys`.
+    pub fn keep_way(
+        keys: &mut OutboxKeys,
+        key: &OutboxKey,
+        message: &RetainedMessage,
+    ) -> Option<bool> {
+        let ordered = OutboxKey {
+            group: key.group | ORDERED_KEYS,
+            ..*key
+        };
+        if message.qos > 0 {
+            Some(message.ordered)
+        } else if keys.is_finished(key) {
+            None
+        } else if keys.contains(key) {
+            Some(keys.index_of(&ordered).is_some())
+        } else {
+            Some(message.ordered && keys.insert_at(&ordered, 1))
+        }
     }
 
     /// Tells whether a message must be ordered if its topic has no message of its client.
@@ -125,6 +154,43 @@ mod tests {
                 ("a", 0, "x")
             ]),
             [false; 5]
+        );
+    }
+
+    #[test]
+    fn a_message_that_is_ordered_already_orders_the_will_behind_it() {
+        let (mut topics, mut online) = (MixedTopics::default(), message("a", 0, "online"));
+        online.ordered = true;
+        online.ordered = topics.handle_retain(&online, None);
+        let former = Retained::new(&online, 1, 1);
+        assert!(topics.handle_retain(&message("a", 0, "offline"), former.as_ref()));
+    }
+
+    #[test]
+    fn the_repeat_of_a_qos_0_will_takes_the_way_of_its_first_attempt() {
+        let mut keys = OutboxKeys::default();
+        let mut attempt = |key, floor, ordered| {
+            let key = OutboxKey {
+                group: 1,
+                key,
+                floor,
+            };
+            let will = RetainedMessage {
+                ordered,
+                ..message("a", 0, "offline")
+            };
+            let way = MixedTopics::keep_way(&mut keys, &key, &will);
+            keys.insert(&key);
+            way
+        };
+        assert_eq!(
+            [attempt(1, 1, false), attempt(1, 1, true)],
+            [Some(false); 2]
+        );
+        assert_eq!([attempt(2, 1, true), attempt(2, 1, false)], [Some(true); 2]);
+        assert_eq!(
+            [attempt(3, 3, true), attempt(2, 1, true)],
+            [Some(true), None]
         );
     }
 

@@ -93,11 +93,19 @@ impl MetaState {
             return Ok(reply(retain_reply::Result::Overtaken));
         }
         message.held_will = retain.ended_index > 0;
-        let is_mixed = self.level >= FeatureLevel::ORDERED_MESSAGES
+        let is_steady = self.level >= FeatureLevel::STEADY_ORDER;
+        message.ordered &= is_steady;
+        message.ordered = self.level >= FeatureLevel::ORDERED_MESSAGES
             && self
                 .mixed_topics
                 .handle_retain(&message, self.retained.tree().get(&topic));
-        message.ordered = is_mixed;
+        let way = match retain.outbox_key.filter(|_| is_steady) {
+            Some(key) => MixedTopics::keep_way(&mut self.outbox_keys, &key, &message),
+            None => Some(message.ordered),
+        };
+        let Some(is_mixed) = way else {
+            return Ok(reply(retain_reply::Result::Finished));
+        };
         let index = self.index * u64::from(self.level >= FeatureLevel::STABLE_VERSIONS);
         if let Some(key) = retain.outbox_key.take()
             && !self.outbox_keys.insert_at(&key, index)

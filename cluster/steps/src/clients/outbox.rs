@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_state::group::{OutboxEntry, UNHEARD_MS};
 use flotte_cluster_types::id::GroupId;
+use flotte_mqtt::QoS;
 use flotte_proto::{OutboxKey, ReturnedMessages, TakeOutbox};
 
 use super::kicks::Answer;
@@ -102,6 +103,12 @@ impl OutboxFirst {
     pub fn handle_kick(&mut self, answer: Option<Answer>, now: Instant) -> Order {
         (self.take.is_over, self.pause) = (answer == Some(Answer::Gone), Some(ASK_AGAIN));
         self.ask(Duration::ZERO, now)
+    }
+
+    /// Tells whether a message on the way of this QoS must have arrived before [`OutboxFirst::handle_routed`]. A QoS 0 will takes only
+    /// the links, and a later message could pass it through the queue of a durable subscriber (P5).
+    pub fn awaits_arrival(route_qos: QoS) -> bool {
+        route_qos == QoS::AtMostOnce
     }
 
     pub fn handle_routed(&mut self, now: Instant) -> Order {

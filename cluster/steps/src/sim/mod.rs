@@ -14,6 +14,7 @@ mod jobs;
 mod moves;
 mod node;
 mod oracle;
+mod publishers;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

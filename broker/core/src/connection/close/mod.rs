@@ -15,7 +15,7 @@ use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version, codec};
 use flotte_transport::LayerError;
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, FutureExt, OptionFuture};
 use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::{Instrument as _, debug};
@@ -96,9 +96,11 @@ impl Connection {
         let (in_flight, orphans) = self.end_publishes(&end);
         if !in_flight.is_settled(Scope::Handover) {
             let enqueued = self.enqueued(in_flight.unflushed, orphans.clone());
+            let routed = orphans.clone().map(|all| all.map(drop).boxed());
+            let client = self.session.client.as_bytes().clone();
             shared
                 .cluster()
-                .hand_over(self.session.client.as_bytes().clone(), enqueued);
+                .hand_over(client, self.epoch, enqueued, routed);
         }
         // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {
@@ -137,7 +139,11 @@ impl Connection {
         let in_flight = InFlight {
             has_orphans: orphans.is_some(),
             is_recent: self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
-            is_uncommitted: !is_committed || !self.session.inbound().lock().is_settled(),
+            is_uncommitted: !is_committed
+                || !self.session.inbound().lock().is_settled()
+                || shared
+                    .cluster()
+                    .has_uncommitted(self.session.client.as_bytes()),
             retained: shared.cluster().retained_in_flight(&self.session.client),
             ..own
         };

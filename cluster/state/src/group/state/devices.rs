@@ -110,10 +110,18 @@ impl GroupState {
             return None;
         }
         let former = self.retained.tree().get(&topic);
-        let is_mixed = self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
+        let is_steady = self.sessions.level >= FeatureLevel::STEADY_ORDER;
+        message.ordered &= is_steady;
+        message.ordered = self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
             && self.mixed_topics.handle_retain(&message, former)
             || command.was_mixed && former.is_none_or(|one| one.publisher() != message.publisher);
-        message.ordered = is_mixed;
+        let way = match retain.outbox_key.filter(|_| is_steady) {
+            Some(key) => MixedTopics::keep_way(&mut self.retained_keys, &key, &message),
+            None => Some(message.ordered),
+        };
+        let Some(is_mixed) = way else {
+            return Some(Outcome::Finished);
+        };
         // A will gets no `OrderTopic`.
         if is_mixed && retain.outbox_key.is_some() {
             self.ordered_topics

@@ -13,7 +13,7 @@ pub trait Publish {
     #[must_use]
     fn into_owned(self) -> Self;
     fn set_ordered(&mut self);
-    /// Lets go of what makes replays wait for this message, because it is stuck.
+    /// Lets go of what makes replays wait for this message, because it is stuck or dropped.
     fn set_aside(&mut self);
     /// Takes the outcome of a Retain command that has not failed.
     fn handle_retained(&mut self, retained: Retained);

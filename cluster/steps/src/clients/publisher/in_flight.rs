@@ -17,7 +17,8 @@ pub struct InFlight {
     pub has_orphans: bool,
     /// The last packet came within [`IN_FLIGHT_MS`](super::limits::IN_FLIGHT_MS).
     pub is_recent: bool,
-    /// A publish has no acknowledgement yet, or got it before its commit.
+    /// A publish has no acknowledgement yet, or got it before its commit. Or an earlier connection at this node has left
+    /// such publishes, and the group does not know that yet.
     pub is_uncommitted: bool,
     pub retained: RetainedInFlight,
 }

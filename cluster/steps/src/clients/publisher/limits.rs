@@ -16,7 +16,7 @@ pub(super) const DEFERRED_BYTES_MAX: usize = 64 << 10;
 pub const KICK_WAIT: Duration = Duration::from_millis(500);
 /// How long the answer to a kick waits for the handover.
 pub const HANDOVER_WAIT: Duration = Duration::from_millis(400);
-/// How long a node remembers the handover of a closed connection.
+/// How long a node remembers the handover of a closed connection. It does so for longer while orphans wait.
 pub const HANDOVER_KEPT: Duration = Duration::from_secs(1);
 /// How long a connection that is taken over may route the publishes that have arrived.
 pub const FINISH_MAX: Duration = Duration::from_millis(250);

@@ -256,6 +256,7 @@ impl<P: Publish, T> Publisher<P, T> {
             Verdict::Report => self.report_order(first, driver),
             Verdict::Order => self.begin_order(first, driver),
             Verdict::Finish(why) => driver.finish(first.publish, why),
+            Verdict::Drop => {}
             Verdict::Fail(refused) => result = Err(refused),
         }
         self.shrink();
@@ -311,7 +312,10 @@ impl<P: Publish, T> Publisher<P, T> {
     /// Takes the orphans whose retained message waits for a silent group, so that the others can go on.
     pub fn take_stuck(&mut self, is_silent: impl Fn(&TopicName) -> bool) -> Self {
         let is_stuck = |one: &Waiting<P, T>| {
-            one.waits() && one.message().retain && is_silent(&one.message().topic)
+            one.waits()
+                && !one.is_dropped()
+                && one.message().retain
+                && is_silent(&one.message().topic)
         };
         let (mut late, state) = (Self::default(), self.state());
         late.state().has_ended = true;
@@ -469,7 +473,9 @@ impl<P: Publish, T> Publisher<P, T> {
     }
 
     fn retain(&mut self, keep: impl Fn(&Waiting<P, T>) -> bool) {
-        self.state().waiting.retain(keep);
+        let waiting = &mut self.state().waiting;
+        waiting.retain_mut(|one| keep(one) || one.handle_dropped());
+        while waiting.pop_back_if(|last| last.is_dropped()).is_some() {}
         self.shrink();
     }
 

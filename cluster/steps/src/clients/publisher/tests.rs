@@ -419,6 +419,17 @@ fn orphans_include_qos_2_only_if_no_repeat_can_double_it() {
 }
 
 #[test]
+fn orphans_wait_for_the_links_although_the_message_that_began_the_order_is_dropped() {
+    let mut rig = Rig::default();
+    rig.retain("t", Q2).publish("t", Q0).publish("t", Q2);
+    rig.end(Wait::Retain, retained(Outcome::Ordered))
+        .end(Wait::Report, Done::Over);
+    rig.publisher.handle_end(true);
+    rig.route().expect("Retain 1, Report 1, Links 1");
+    rig.end(Wait::Links, Done::Over).expect("Ordered 2");
+}
+
+#[test]
 fn orphans_go_on_without_the_messages_of_a_silent_group() {
     let mut rig = Rig::default();
     rig.retain("silent", Q1)

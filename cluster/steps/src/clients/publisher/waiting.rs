@@ -22,6 +22,8 @@ pub(super) struct Waiting<P, T> {
     record: Option<Record>,
     /// [`Wait::Report`] has begun.
     is_reported: bool,
+    /// The publish is dropped, and stays only for its `delay`.
+    is_dropped: bool,
 }
 
 /// What happens to a publish whose waits are over.
@@ -32,6 +34,7 @@ pub(super) enum Verdict {
     /// Its topic is ordered from this message on.
     Order,
     Finish(Unrouted),
+    Drop,
     Fail(Refused),
 }
 
@@ -45,6 +48,7 @@ impl<P: Publish, T> Waiting<P, T> {
             stored: None,
             record: None,
             is_reported: false,
+            is_dropped: false,
         }
     }
 
@@ -121,6 +125,17 @@ impl<P: Publish, T> Waiting<P, T> {
         }
     }
 
+    /// Drops the publish. Returns whether it must keep its place, because later publishes rely on its wait for other messages.
+    pub(super) fn handle_dropped(&mut self) -> bool {
+        (self.is_dropped, self.commit) = (true, None);
+        self.publish.set_aside();
+        matches!(self.delay, Some((Wait::EarlyAcks | Wait::Links, _)))
+    }
+
+    pub(super) fn is_dropped(&self) -> bool {
+        self.is_dropped
+    }
+
     /// Fails a QoS 0 message behind one that [is reported too late](Waiting::is_reported_too_late). A pending commit decides by itself.
     pub(super) fn handle_overtaken(&mut self) {
         if self.message().qos == QoS::AtMostOnce && self.commit.is_none() {
@@ -130,7 +145,7 @@ impl<P: Publish, T> Waiting<P, T> {
 
     /// Begins [`Wait::Report`], if the message is retained by now and orders its topic.
     pub(super) fn report_order(&mut self, driver: &mut impl Driver<Publish = P, Token = T>) {
-        if self.is_reported {
+        if self.is_reported || self.is_dropped {
             return;
         }
         // A look at a late commit would begin it.
@@ -148,6 +163,9 @@ impl<P: Publish, T> Waiting<P, T> {
 
     /// Decides from the results of the commits what happens to the message.
     pub(super) fn settle(&mut self, can_refuse: impl FnOnce(&P) -> bool) -> Verdict {
+        if self.is_dropped {
+            return Verdict::Drop;
+        }
         if self.begins_order() {
             return if self.is_reported {
                 Verdict::Order
