@@ -35,7 +35,7 @@ pub async fn answer(context: Context, request: ClientsRequest) -> ClientsRespons
             ..ClientsResponse::default()
         },
         Some(ClientsAsk::Summaries(page)) => {
-            let found = erased::spawn_blocking(move || shared.cluster().summaries(&page));
+            let found = erased::spawn_blocking(move || shared.cluster().nodes().summaries(&page));
             found.await.unwrap_or_default()
         }
         Some(ClientsAsk::AclTest(ask)) => ClientsResponse {

@@ -72,7 +72,8 @@ impl<'a> Echoes<'a> {
         {
             self.shared
                 .cluster()
-                .retained_page(&filter, None, 1, &mut |retained, _| {
+                .retained()
+                .page(&filter, None, 1, &mut |retained, _| {
                     is_ours = retained.payload() == message.payload
                         && retained.publisher() != self.own_id.as_bytes();
                 });

@@ -110,9 +110,9 @@ impl<'a> Topic<'a> {
 async fn is_outdated(shared: &Shared, bridge: &str, message: Publish) -> Option<bool> {
     let (cluster, filter) = (shared.cluster(), TopicFilter::parse(message.topic).ok()?);
     cluster.read_index().await.ok()?;
-    let mut bounds = cluster.retained_bounds(&filter);
-    cluster.fix_bounds(&mut bounds).await;
-    let page = cluster.read_retained(&filter, &bounds, None, 1).await;
+    let mut bounds = cluster.retained().bounds(&filter);
+    cluster.retained().fix_bounds(&mut bounds).await;
+    let page = cluster.retained().read(&filter, &bounds, None, 1).await;
     if let Some(current) = page.found.first() {
         return Some(current.retained.payload() != message.payload);
     }

@@ -103,13 +103,13 @@ impl Supervisor {
             let cluster = self.shared.cluster();
             let has_queues = cluster.feature_level() >= FeatureLevel::DURABLE_SESSIONS;
             let may_hold = has_queues && cluster.lease().held() && !self.is_draining();
-            if may_hold && let Some(vacancy) = cluster.vacancy(&id).await {
+            if may_hold && let Some(vacancy) = cluster.clients().vacancy(&id).await {
                 match self.local.lock(vacancy).await {
                     Ok(lock) => self.hold(lock).await,
                     Err(error) => debug!(%error, "the bridge was not taken"),
                 }
             }
-            sleep(if cluster.has_replica_for(&id) {
+            sleep(if cluster.clients().has_replica_for(&id) {
                 POLL
             } else {
                 POLL_FAR
@@ -195,7 +195,7 @@ impl Supervisor {
     /// Whether the local session has the configured filters and limits. `None` if this node cannot tell.
     fn is_queue_right(&self) -> Option<bool> {
         let (cluster, id) = (self.shared.cluster(), queue_id(self.config.name()));
-        let is_right = cluster.read_stored(&id, |client| {
+        let is_right = cluster.queues().read_stored(&id, |client| {
             let filters = client.filters();
             // The lowest two bits of the options are the QoS.
             let stored = StoredFilters::from_iter(
@@ -206,7 +206,7 @@ impl Supervisor {
             client.limits().map(configured) == Some(configured(self.local.limits))
                 && self.routes.for_queue(&stored).packets().is_empty()
         });
-        is_right.or_else(|| cluster.has_replica_for(&id).then_some(false))
+        is_right.or_else(|| cluster.clients().has_replica_for(&id).then_some(false))
     }
 
     /// Makes the local session queue messages, also if the remote broker was never reached.

@@ -17,8 +17,8 @@ const CLOSE_MAX: Duration = Duration::from_secs(2);
 /// never arrive. Never returns.
 pub async fn enforce(shared: Arc<Shared>) {
     loop {
-        shared.cluster().new_bans().await;
-        if shared.cluster().ban_count() > 0 {
+        shared.cluster().bans().added().await;
+        if shared.cluster().bans().count() > 0 {
             close_banned(Arc::clone(&shared), None).await;
             tokio::time::sleep(SEARCH_PAUSE).await;
         }
@@ -48,7 +48,8 @@ fn is_banned(shared: &Shared, session: &Session) -> bool {
     session.client_info().is_some_and(|info| {
         let (cluster, user) = (shared.cluster(), info.username.as_deref());
         cluster
-            .ban_of(&session.client, user, info.address)
+            .bans()
+            .find(&session.client, user, info.address)
             .is_some()
     })
 }

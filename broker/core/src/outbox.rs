@@ -69,9 +69,12 @@ pub async fn publish(
             return Some(done());
         }
         let (cluster, client) = (shared.cluster(), message.publisher.as_bytes());
-        let yields = cluster.will_yields(&message.topic, client, ended_index)
+        let yields = cluster
+            .retained()
+            .will_yields(&message.topic, client, ended_index)
             || ended_index > 0
                 && cluster
+                    .retained()
                     .device_will_yields(&message.topic, client, ended_index, ended_ms)
                     .await
                     .ok()?;
@@ -129,13 +132,14 @@ async fn route(
     if message.retain {
         message.routing = shared
             .cluster()
+            .order()
             .begin_routing(&message.publisher, message.qos);
         let retain = Retain {
             ended_index,
             ended_ms,
             ..retain_command(&message, RetainRefusal::Silent)
         };
-        match shared.cluster().retain(retain, None).await {
+        match shared.cluster().retained().retain(retain, None).await {
             Ok((_, RetainResult::Quota)) => {
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             }
@@ -198,7 +202,10 @@ async fn served_shares(shared: &Shared, message: &Outgoing) -> Option<Vec<Subscr
     loop {
         let (asked, mut served) = (routes(), Vec::new());
         for (filter, _) in &asked {
-            let taken = cluster.has_former_queue_taken(filter, publisher, message.dedup_key?);
+            let taken =
+                cluster
+                    .shares()
+                    .has_former_queue_taken(filter, publisher, message.dedup_key?);
             if taken.await.ok()? {
                 served.push(filter.clone());
             }

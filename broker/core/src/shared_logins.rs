@@ -25,13 +25,13 @@ pub async fn learn(shared: Arc<Shared>, store: Method) {
     };
     let (mut filled, mut round) = (None, 0);
     while let Some(table) = shared.auth.logins_id(store)
-        && cluster.shares_logins()
+        && cluster.nodes().shares_logins()
     {
         // A new file may have users whose logins did not fit the previous one.
         if filled.replace(table) != Some(table) {
             cursors.clear();
         }
-        let mut others = cluster.other_up_nodes();
+        let mut others = cluster.nodes().other_up_nodes();
         if start.of_cluster && cluster.feature_level() < FeatureLevel::USERS {
             others.clear();
         }
@@ -62,7 +62,7 @@ fn partners(me: NodeId, mut others: Vec<NodeId>, round: u32) -> Vec<NodeId> {
 
 /// Reads the logins of one node from `cursor` on. Returns the cursor for the next round.
 async fn catch_up(shared: &Shared, node: NodeId, mut cursor: LoginsRequest) -> LoginsRequest {
-    while let Some(page) = shared.cluster().ask_logins(node, cursor).await
+    while let Some(page) = shared.cluster().nodes().ask_logins(node, cursor).await
         && let Some(next) = page.next
         && !page.logins.is_empty()
     {

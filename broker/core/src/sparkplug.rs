@@ -31,7 +31,7 @@ pub(crate) struct Record {
     pub(crate) kind: Kind,
     /// If it is a birth, the caller routes this message after the commit.
     pub(crate) message: Outgoing,
-    /// Resolves like [`Cluster::retain`]. An NBIRTH, an NDEATH and a large DBIRTH are proposed only when this is polled.
+    /// Resolves like [`RetainedStore::retain`](flotte_cluster::handle::RetainedStore::retain). An NBIRTH, an NDEATH and a large DBIRTH are proposed only when this is polled.
     pub(crate) commit: BoxFuture<'static, Committed>,
 }
 
@@ -60,7 +60,9 @@ pub(crate) fn record(
         false => death(original, death_topic.clone(), bd_seq),
     };
     if kind.is_birth() {
-        message.routing = cluster.begin_routing(&message.publisher, message.qos);
+        message.routing = cluster
+            .order()
+            .begin_routing(&message.publisher, message.qos);
     }
     let retain = Retain {
         // A will may be published twice. Its key works for one command only, and a retained will needs it for itself.
@@ -71,8 +73,8 @@ pub(crate) fn record(
         Kind::NodeBirth | Kind::DeviceBirth => {
             let (cluster, deletion) = (cluster.clone(), deletion(original, &death_topic));
             let propose = move || {
-                let cleared = cluster.retain(deletion, None);
-                let stored = cluster.retain(retain, progress);
+                let cleared = cluster.retained().retain(deletion, None);
+                let stored = cluster.retained().retain(retain, progress);
                 async move { cleared.await.and(stored.await) }
             };
             match kind {
@@ -81,7 +83,7 @@ pub(crate) fn record(
                 _ => propose().boxed(),
             }
         }
-        Kind::DeviceDeath => cluster.retain(retain, None),
+        Kind::DeviceDeath => cluster.retained().retain(retain, None),
         Kind::NodeDeath => {
             commit_node_death(cluster.clone(), entity.birth_topic(), bd_seq, retain).boxed()
         }
@@ -191,7 +193,7 @@ async fn commit_node_death(
     let index = cluster.read_index().await?;
     let birth = stored(&cluster, &birth_topic);
     match birth.is_some_and(|birth| is_of_one_session(payload::bd_seq(birth.payload()), bd_seq)) {
-        true => cluster.retain(retain, None).await,
+        true => cluster.retained().retain(retain, None).await,
         false => Ok((index, RetainResult::Deleted)),
     }
 }
@@ -215,7 +217,9 @@ pub fn matching(
     while found.len() < limit {
         let left = limit - found.len();
         let visit = &mut |one: &Retained, _| found.push(one.clone());
-        after = cluster.retained_page(&filter, after.as_deref(), left, visit);
+        after = cluster
+            .retained()
+            .page(&filter, after.as_deref(), left, visit);
         if after.is_none() {
             break;
         }

@@ -23,7 +23,7 @@ pub async fn enforce(shared: Arc<Shared>) {
     let mut closing: Vec<oneshot::Receiver<()>> = Vec::new();
     while shared.auth.has_cluster_users() {
         let round = index.begin_round();
-        let changed = cluster.take_changed_users();
+        let changed = cluster.users().take_changed();
         if !changed.is_empty() {
             let shared = Arc::clone(&shared);
             // A role may have a million sessions, so do not block the runtime.
@@ -43,7 +43,7 @@ pub async fn enforce(shared: Arc<Shared>) {
         if tokio::time::timeout(CLOSE_MAX, closed).await.is_ok() {
             index.end_round(round);
             tokio::select! {
-                () = cluster.users_changed() => {}
+                () = cluster.users().changed() => {}
                 () = index.round_wanted() => {}
             }
         }
@@ -57,7 +57,8 @@ pub async fn end_previous_passwords(shared: Arc<Shared>) {
         let change = Change::UsedHashes(used);
         while shared
             .cluster()
-            .change_users(change.clone(), None)
+            .users()
+            .change(change.clone(), None)
             .await
             .is_err()
         {

@@ -64,11 +64,11 @@ pub async fn run(
             .values()
             .filter(|one| !one.is_valid())
             .for_each(|one| one.stop.cancel());
-        for sink in cluster.sinks() {
+        for sink in cluster.sinks().all() {
             let vacant = sink.lanes().iter().filter(|id| !running.contains_key(*id));
             let led = Vec::from_iter(
                 vacant
-                    .flat_map(|id| cluster.sink_lane(id))
+                    .flat_map(|id| cluster.sinks().lane(id))
                     .filter(|lane| stand_ins.must_send(lane)),
             );
             for lane in led {
@@ -95,8 +95,8 @@ pub async fn run(
             }
         }
         tokio::select! {
-            () = cluster.sinks_changed() => {}
-            _ = tick.tick(), if cluster.has_sinks() => {}
+            () = cluster.sinks().changed() => {}
+            _ = tick.tick(), if cluster.sinks().exist() => {}
             Some(id) = pumps.next() => if let Some(ended) = running.remove(&id) {
                 ended.lane.unwatch();
                 outages.end(&id);

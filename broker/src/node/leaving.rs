@@ -29,7 +29,7 @@ impl Running {
             let departure = tokio::select! {
                 () = stop.cancelled() => Departure::ForNow,
                 Ok(_) = drain.wait_for(|drains| *drains) => Departure::ForNow,
-                () = self.cluster.membership().may_go() => Departure::ForGood,
+                () = self.cluster.nodes().membership().may_go() => Departure::ForGood,
             };
             let gone = async {
                 let until = self.drain_clients(departure).await;
@@ -40,7 +40,7 @@ impl Running {
                         self.stay_for_others(until).await;
                         Departure::ForNow
                     }
-                    () = self.cluster.membership().may_go() => Departure::ForGood,
+                    () = self.cluster.nodes().membership().may_go() => Departure::ForGood,
                 }
             };
             tokio::select! {
@@ -61,7 +61,7 @@ impl Running {
                 return std::future::pending().await;
             }
             if departure == Departure::ForGood {
-                self.cluster.membership().stays().await;
+                self.cluster.nodes().membership().stays().await;
             }
             if self.controls.stop.is_cancelled() {
                 return std::future::pending().await;
@@ -73,7 +73,7 @@ impl Running {
     }
 
     async fn resume_serving(&self) {
-        self.cluster.undrain().await;
+        self.cluster.nodes().undrain().await;
         self.shared.router.stay();
         self.shared.departures.end();
         info!("accepting clients again");
@@ -93,7 +93,9 @@ impl Running {
         self.shared.departures.begin(departure);
         let gone = async {
             // Hand over leadership first, so that client requests during the drain reach a leader that stays.
-            let _ = hurry.run_until_cancelled(self.cluster.drain()).await;
+            let _ = hurry
+                .run_until_cancelled(self.cluster.nodes().drain())
+                .await;
             self.shared.router.leave();
             drain::send_away(&self.shared, until, &hurry).await;
         };
@@ -110,7 +112,13 @@ impl Running {
         self.controls.stop.cancelled().await;
         let me = self.cluster.node_id();
         // Keep checking, because the other nodes may be about to stop too.
-        while self.cluster.serving().iter().any(|(id, _)| *id != me) {
+        while self
+            .cluster
+            .nodes()
+            .serving()
+            .iter()
+            .any(|(id, _)| *id != me)
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(ALONE_MAX).await;
@@ -125,10 +133,12 @@ impl Running {
         let others_are_done = async {
             loop {
                 let others = match began.elapsed() < STOP_SPREAD {
-                    true => self.cluster.others_maybe_leaving(),
-                    false => self.cluster.others_leaving(),
+                    true => self.cluster.nodes().others_maybe_leaving(),
+                    false => self.cluster.nodes().others_leaving(),
                 };
-                let loads = others.into_iter().map(|id| self.cluster.load(id, None));
+                let loads = others
+                    .into_iter()
+                    .map(|id| self.cluster.nodes().load(id, None));
                 let loads = futures::future::join_all(loads).await;
                 // A node that does not respond is asked again until it disappears from the list.
                 let is_done =
@@ -146,13 +156,14 @@ impl Running {
     /// Shuts down the cluster side of the node. A member that has left keeps responding briefly, so that waiting callers see the
     /// result. If the leave was cancelled at the last moment, the node restarts.
     pub(super) async fn shut_down_cluster(&self, departure: Departure) {
-        if self.cluster.shutdown().await {
+        if self.cluster.nodes().shutdown().await {
             tokio::time::sleep(LEFT_LINGER).await;
             if self.shared.config.cluster.rejoin {
                 info!("waiting to be stopped: the next start joins the cluster again");
                 self.controls.stop.cancelled().await;
             }
-        } else if departure == Departure::ForGood && !self.cluster.membership().is_leaving() {
+        } else if departure == Departure::ForGood && !self.cluster.nodes().membership().is_leaving()
+        {
             info!("the leave was cancelled: this node stays in the cluster");
             self.controls.again.cancel();
         }

@@ -268,7 +268,7 @@ fn shared_state(
     acl: Acl,
     listeners: &[Listener],
 ) -> Arc<Shared> {
-    auth.set_directory(cluster.user_directory());
+    auth.set_directory(cluster.users().directory());
     let notices: Arc<Notices> = Arc::default();
     let limits = Limits::new(&config);
     let events = Ring::new(config.admin.events_max_bytes.as_usize());

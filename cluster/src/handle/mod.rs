@@ -1,30 +1,22 @@
 //! The broker's interface to the cluster. The cluster's interface to the broker is in `local`.
 
-mod arrivals;
-mod backlogs;
 mod backup;
 mod bans;
 mod checks;
 mod clients;
-mod devices;
-mod early_acks;
 mod enqueuing;
-mod lanes;
-mod logins;
 mod member_lanes;
-mod membership;
-mod operators;
-mod ordered_topics;
+mod nodes;
+mod order;
 mod patterns;
-mod queue_limits;
-mod quota_use;
+mod queues;
+mod retained;
 mod session_publishes;
 mod sessions;
 mod share_lane;
-mod share_queues;
+mod shared_queues;
 mod shares;
 mod sinks;
-mod stored;
 mod subscribed;
 mod users;
 
@@ -32,11 +24,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use crate::runtime::Uncommitted;
-pub use arrivals::Survey;
-pub use backlogs::{BacklogBudget, GroupCopies};
+pub use backup::Backups;
+pub use bans::Bans;
 use bytes::Bytes;
-pub use clients::Opened;
-pub use devices::RetainedBounds;
+pub use checks::Checks;
+pub use clients::{Clients, Opened, Survey};
 pub use enqueuing::Patience;
 pub use flotte_cluster_datadir::StoreError;
 pub use flotte_cluster_datadir::recovery::{OldData, is_recovery_ordered};
@@ -50,13 +42,12 @@ pub use flotte_cluster_state::group::{
     OutboxEntry, QueueOwner, QueueWatcher, QueuedCopy, ShareQueue, Stored, WIDE_WINDOW_MIN,
     slot_of_publisher,
 };
-use flotte_cluster_state::meta::{Branch, Destinations, Retained, ShareMembers, TopicOwner};
+use flotte_cluster_state::meta::{Branch, Destinations, DeviceGroups, ShareMembers, TopicOwner};
 use flotte_cluster_steps::clients::commands;
 pub use flotte_cluster_steps::clients::detour::Detour;
 pub use flotte_cluster_steps::clients::intake;
 pub use flotte_cluster_steps::clients::member::ShareTerms;
 pub use flotte_cluster_steps::clients::open::Arrived;
-use flotte_cluster_steps::clients::publisher::RetainedInFlight;
 pub use flotte_cluster_steps::clients::publisher::StoredPublish;
 pub use flotte_cluster_steps::devices::{Found, Page as RetainedPage, branches::behind};
 pub use flotte_cluster_steps::duties::presence::{
@@ -70,22 +61,25 @@ pub use flotte_cluster_steps::refused::Refused;
 use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};
 use flotte_cluster_types::level::FeatureLevel;
 pub use flotte_cluster_types::replica::Role;
-use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter, TopicName};
-use flotte_mqtt::{ClientId, QoS};
-use flotte_proto::{Forward, Retain, meta_command, retain_reply};
+use flotte_mqtt::topic::{ShareName, SubscriptionFilter, TopicFilter};
+use flotte_proto::{Forward, meta_command};
 use futures::future::BoxFuture;
 use metrics::histogram;
-pub use patterns::{AddPatternError, MetaLoad, PatternState};
-pub use quota_use::QuotaUse;
+pub use nodes::Nodes;
+pub use order::PublisherOrder;
+pub use patterns::{AddPatternError, MetaLoad, PatternState, Patterns};
+pub use queues::{BacklogBudget, GroupCopies, Queues, QuotaUse, StoredClient};
+pub use retained::{RetainedBounds, RetainedStore};
 pub use session_publishes::PublishAttempt;
 pub use sessions::DurableSession;
 pub use share_lane::LaneId;
+pub use shared_queues::SharedQueues;
 pub use shares::{JoinRights, ShareMembership};
-pub use sinks::SinkLane;
+pub use sinks::{SinkCatalog, SinkLane};
 use smallvec::SmallVec;
-pub use stored::StoredClient;
 pub use subscribed::Subscribed;
 use tokio_util::sync::CancellationToken;
+pub use users::UserStore;
 
 pub use crate::config::Config;
 pub use crate::disk_space::Usage as DiskUsage;
@@ -95,15 +89,15 @@ pub use crate::local::{
 };
 pub use crate::repeats::{Repeatable, Repeats};
 pub use crate::routings::Routing;
-use crate::runtime::devices::retaining::Retaining;
 pub use crate::runtime::{
     Absence, Copying, GroupPlan, GroupStatus, JoinError, JoinPlan, LeaveError, LedSessions,
     Membership, NodeStatus, Obstacle, Others, PlacedGroup, RecoveryError, RecoveryPlan,
     ReshapeError, RestoreNeeds, Restorer, Shape, StartError, State, Status, groups_named, heal,
 };
-use crate::runtime::{Incarnation, Node, Runtime, caught_up, retained};
+use crate::runtime::{Incarnation, Node, Runtime, caught_up};
 
-/// One node's handle to the cluster. Cheap to clone.
+/// One node's handle to the cluster. Cheap to clone. It has what routing a message needs. Each other subject has a handle of its own,
+/// such as [`Bans::list`](crate::handle::Bans::list).
 #[derive(Clone)]
 pub struct Cluster {
     node: Arc<Node>,
@@ -122,6 +116,66 @@ impl Cluster {
             let node = Arc::clone(&runtime.node);
             Ok(Cluster { node, runtime })
         })
+    }
+
+    #[inline]
+    pub fn backups(&self) -> Backups<'_> {
+        Backups { cluster: self }
+    }
+
+    #[inline]
+    pub fn bans(&self) -> Bans<'_> {
+        Bans { cluster: self }
+    }
+
+    #[inline]
+    pub fn checks(&self) -> Checks<'_> {
+        Checks { cluster: self }
+    }
+
+    #[inline]
+    pub fn clients(&self) -> Clients<'_> {
+        Clients { cluster: self }
+    }
+
+    #[inline]
+    pub fn nodes(&self) -> Nodes<'_> {
+        Nodes { cluster: self }
+    }
+
+    #[inline]
+    pub fn order(&self) -> PublisherOrder<'_> {
+        PublisherOrder { cluster: self }
+    }
+
+    #[inline]
+    pub fn patterns(&self) -> Patterns<'_> {
+        Patterns { cluster: self }
+    }
+
+    #[inline]
+    pub fn queues(&self) -> Queues<'_> {
+        Queues { cluster: self }
+    }
+
+    #[inline]
+    pub fn retained(&self) -> RetainedStore<'_> {
+        RetainedStore { cluster: self }
+    }
+
+    #[inline]
+    pub fn shares(&self) -> SharedQueues<'_> {
+        SharedQueues { cluster: self }
+    }
+
+    #[inline]
+    pub fn sinks(&self) -> SinkCatalog<'_> {
+        SinkCatalog { cluster: self }
+    }
+
+    #[inline]
+    pub fn users(&self) -> UserStore<'_> {
+        UserStore { cluster: self }
     }
 
     #[cfg(test)]
@@ -186,6 +240,11 @@ impl Cluster {
     /// The id of the cluster; 0 until this node is a member of one.
     pub fn cluster_id(&self) -> u64 {
         self.node.identity.cluster_id()
+    }
+
+    /// The patterns whose messages go to the groups of their owners.
+    pub fn device_topics(&self) -> Arc<DeviceGroups> {
+        Arc::clone(self.node.meta.read().device_patterns().declared())
     }
 
     /// Changes whenever a route that a topic of this branch might match changes. Read it before [`Cluster::destinations`].
@@ -298,172 +357,12 @@ impl Cluster {
             .map_err(|_| Refused::TimedOut)?
     }
 
-    /// Announces a retained message that will be routed. Call it before [`Cluster::retain`]. Returns `None` unless the node is Up.
-    pub fn begin_routing(&self, publisher: &ClientId, qos: QoS) -> Option<Arc<Routing>> {
-        Some(Arc::new(
-            self.node
-                .incarnation()?
-                .routings
-                .begin(publisher.as_bytes().clone(), qos),
-        ))
-    }
-
-    /// Tells which retained messages of a client are on their way.
-    pub fn retained_in_flight(&self, client: &ClientId) -> RetainedInFlight {
-        let incarnation = self.node.incarnation();
-        let of_client = incarnation.map(|one| one.routings.in_flight(client.as_bytes()));
-        of_client.unwrap_or_default()
-    }
-
-    /// Resolves when all subscribers have the retained messages of a client. Returns `None` if none is on its way.
-    pub fn routings_of(&self, client: &ClientId) -> Option<BoxFuture<'static, ()>> {
-        Some(Box::pin(
-            self.node.incarnation()?.routings.of(client.as_bytes())?,
-        ))
-    }
-
-    /// Waits until the Up nodes have enqueued all that they retained up to a meta index, which this node has applied. Concurrent
-    /// calls share their requests. A node that stalls is given up after [`Cluster::barrier_max`].
-    pub async fn routed(&self, index: u64) -> Result<(), Refused> {
-        self.incarnation()?.routed.wait(index).await
-    }
-
-    /// Proposes a retained message under this node's limits, in call order. A message above [`PART_BYTES`] starts only when the
-    /// future is polled, and reports to `progress`. Resolves to the meta index and the result once this node has applied the
-    /// message. For a device topic it resolves to a version, once the group has committed it. An oversized message is rejected at once.
-    pub fn retain(
-        &self,
-        retain: Retain,
-        progress: Option<Arc<dyn Progress>>,
-    ) -> BoxFuture<'static, Result<(u64, retain_reply::Result), Refused>> {
-        self.propose_retained(retain, progress, false)
-    }
-
-    /// Like [`Cluster::retain`], for a message that nobody acknowledges. It may wait a few milliseconds for others. A cluster of
-    /// one node syncs it up to a second after the commit.
-    pub fn retain_lazily(
-        &self,
-        retain: Retain,
-        progress: Option<Arc<dyn Progress>>,
-    ) -> BoxFuture<'static, Result<(u64, retain_reply::Result), Refused>> {
-        self.propose_retained(retain, progress, true)
-    }
-
-    /// Ends the wait of lazy messages, because a client expects an answer that comes after them.
-    pub fn hurry_retained(&self) {
-        if let Some(incarnation) = self.node.incarnation() {
-            incarnation.proposers.hurry_meta();
-        }
-    }
-
-    fn propose_retained(
-        &self,
-        retain: Retain,
-        progress: Option<Arc<dyn Progress>>,
-        is_lazy: bool,
-    ) -> BoxFuture<'static, retained::Outcome> {
-        let Some(incarnation) = self.node.incarnation() else {
-            return Box::pin(async { Err(Refused::NotServing) });
-        };
-        let config = &self.node.config;
-        let retain = Retain {
-            messages_max: config.retained.messages_max,
-            bytes_max: config.retained.bytes_max,
-            origin: retain
-                .origin
-                .filter(|_| self.feature_level() >= FeatureLevel::DURABLE_SESSIONS),
-            ..retain
-        };
-        let message = retain.message.as_ref();
-        let bytes = message.map_or(0, |message| message.payload.len());
-        let properties = message.map_or(0, |message| message.properties.len());
-        let topic = || {
-            message
-                .and_then(|message| str::from_utf8(&message.topic).ok())
-                .unwrap_or_default()
-        };
-        let needs_space =
-            bytes > 0 && self.has_full_disks() && self.is_full_for(self.retaining_group(topic()));
-        let is_large = bytes > config.retained_payload_max || properties > retained::PROPERTIES_MAX;
-        let retaining = Retaining {
-            node: Arc::clone(&self.node),
-            incarnation,
-            retain,
-            is_refused: is_large || needs_space,
-            is_lazy,
-            progress,
-        };
-        retaining.propose()
-    }
-
-    /// The group that stores the retained message of a topic.
-    pub fn retaining_group(&self, topic: &str) -> GroupId {
-        let meta = self.node.meta.read();
-        let owner = meta.device_patterns().declared().owner_of(topic);
-        owner.map_or(GroupId::META, |owner| owner.group)
-    }
-
-    /// Sets the memory that this node has for retained messages; 0 means no limit. The cluster learns of it within seconds.
-    pub fn set_retained_budget(&self, bytes: u64) {
-        let budget = &self.node.retained_budget;
-        budget.store(bytes, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    /// Tells whether a will that was held back yields to a retained message in the local replica. This knows no device topics.
-    pub fn will_yields(&self, topic: &TopicName, client: &[u8], ended_index: u64) -> bool {
-        ended_index > 0
-            && self.retaining_group(topic.as_str()) == GroupId::META
-            && self
-                .node
-                .meta
-                .read()
-                .will_yields(topic, client, ended_index)
-    }
-
     /// Returns a meta index from a ReadIndex round that started after this call. Waits until this node has applied the index.
     pub async fn read_index(&self) -> Result<u64, Refused> {
         let incarnation = self.incarnation()?;
         let index = incarnation.reads.read_index().await?;
         self.node.meta_applied(index).await;
         Ok(index)
-    }
-
-    /// Returns `false` only if no retained message matches a filter. It takes a single search.
-    pub fn may_have_retained(&self, filter: &TopicFilter) -> bool {
-        let meta = self.node.meta.read();
-        let patterns = meta.device_patterns().declared().topics();
-        meta.retained().tree().may_match(filter) || patterns.owners_in(filter).next().is_some()
-    }
-
-    /// Visits up to `limit` unexpired messages of the meta group that match a filter, in order, starting after the topic `after`. `visit`
-    /// also gets the remaining lifetime in ms, or `None` for no expiry. Returns `after` for the next page.
-    pub fn retained_page(
-        &self,
-        filter: &TopicFilter,
-        after: Option<&str>,
-        limit: usize,
-        visit: &mut dyn FnMut(&Retained, Option<u64>),
-    ) -> Option<String> {
-        let (now, meta) = (self.node.meta.time().now_ms(), self.node.meta.read());
-        let declared = meta.device_patterns().declared();
-        let visit = |retained: &Retained| match retained.left_ms(now) {
-            Some(0) => {}
-            // Its group may have a newer message.
-            _ if declared.group_of(retained.topic()).is_some() => {}
-            left => visit(retained, left),
-        };
-        meta.retained().tree().page(filter, after, limit, visit)
-    }
-
-    /// The date at which a message was retained, in ms since the Unix epoch.
-    pub fn retained_at_ms(&self, retained: &Retained) -> u64 {
-        self.node.meta.time().date_ms(retained.time_ms())
-    }
-
-    /// How long ago a message was retained.
-    pub fn retained_age(&self, retained: &Retained) -> Duration {
-        let now = self.node.meta.time().now_ms();
-        Duration::from_millis(now.saturating_sub(retained.time_ms()))
     }
 
     /// The feature level that all members support. It never decreases. Features of higher levels must not be used yet.

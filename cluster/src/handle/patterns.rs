@@ -16,6 +16,12 @@ use super::Cluster;
 /// A suggestion looks at about this many topics, and as many filters.
 const SAMPLE: usize = 4_096;
 
+/// The patterns of device topics.
+#[derive(Clone, Copy)]
+pub struct Patterns<'a> {
+    pub(super) cluster: &'a Cluster,
+}
+
 /// What the meta group holds.
 #[derive(Debug, Clone, Copy)]
 pub struct MetaLoad {
@@ -48,27 +54,36 @@ pub struct PatternState {
     pub left: Option<u64>,
 }
 
-impl Cluster {
+impl<'a> Patterns<'a> {
     /// Adds a pattern that no retained message fits, and waits until all nodes use it. Returns `false` if the cluster already had it.
-    pub fn add_device_topic(
-        &self,
+    pub fn add_unused(
+        self,
         pattern: DevicePattern,
-    ) -> BoxFuture<'_, Result<bool, AddPatternError>> {
+    ) -> BoxFuture<'a, Result<bool, AddPatternError>> {
         Box::pin(async move {
-            if self.feature_level() < FeatureLevel::DEVICE_TOPICS {
+            if self.cluster.feature_level() < FeatureLevel::DEVICE_TOPICS {
                 let why = "device topics need feature level 9: finish the upgrade of all nodes";
                 return Err(AddPatternError::Conflict(why.into()));
             }
-            self.read_index().await?;
-            let is_new = !self.device_topics().topics().patterns().contains(&pattern);
+            self.cluster.read_index().await?;
+            let is_new = !self
+                .cluster
+                .device_topics()
+                .topics()
+                .patterns()
+                .contains(&pattern);
             // Read the index after the patterns. Another node may have declared this one since the ReadIndex.
-            let mut index = self.node.meta.read().index();
+            let mut index = self.cluster.node.meta.read().index();
             let text = pattern.as_str();
             if is_new {
                 let proposed = self.change_patterns(Step::Propose, text, 0).await?;
                 // The nodes finish what they have sent to the meta group before they knew of the proposal.
-                self.barrier(proposed).await?;
-                let _ = timeout(self.barrier_max(), self.routed(proposed)).await;
+                self.cluster.barrier(proposed).await?;
+                let _ = timeout(
+                    self.cluster.barrier_max(),
+                    self.cluster.retained().routed(proposed),
+                )
+                .await;
                 if let Some(topic) = self.first_retained(pattern.filter()).await {
                     self.change_patterns(Step::Withdraw, text, proposed).await?;
                     return Err(AddPatternError::Conflict(format!(
@@ -78,27 +93,24 @@ impl Cluster {
                 }
                 index = self.change_patterns(Step::Declare, text, proposed).await?;
             }
-            self.barrier(index).await?;
+            self.cluster.barrier(index).await?;
             let activated = self.change_patterns(Step::Activate, text, 0).await?;
-            self.barrier(activated).await?;
+            self.cluster.barrier(activated).await?;
             Ok(is_new)
         })
     }
 
     /// Begins to add a pattern that retained messages may fit. The meta leader does the rest. The cluster must have
     /// [`PATTERN_MOVES`](FeatureLevel::PATTERN_MOVES).
-    pub async fn move_to_device_topic(
-        &self,
-        pattern: &DevicePattern,
-    ) -> Result<(), AddPatternError> {
+    pub async fn add_over_retained(self, pattern: &DevicePattern) -> Result<(), AddPatternError> {
         self.change_patterns(Step::ProposeMove, pattern.as_str(), 0)
             .await
             .map(drop)
     }
 
     /// All patterns. During a move it walks over the retained messages, so call it on a thread that may block.
-    pub fn pattern_states(&self) -> Vec<PatternState> {
-        let meta = self.node.meta.read();
+    pub fn states(self) -> Vec<PatternState> {
+        let meta = self.cluster.node.meta.read();
         let patterns = meta.device_patterns();
         let active = patterns.active().topics().patterns().len();
         let mut all = patterns.declared().topics().patterns().to_vec();
@@ -116,8 +128,8 @@ impl Cluster {
         states.collect()
     }
 
-    pub fn meta_load(&self) -> MetaLoad {
-        let meta = self.node.meta.read();
+    pub fn meta_load(self) -> MetaLoad {
+        let meta = self.cluster.node.meta.read();
         let mut placement = meta.placement().values();
         MetaLoad {
             changes: meta.changes,
@@ -130,17 +142,23 @@ impl Cluster {
 
     /// Patterns that would take much out of the meta group, judged by a sample of its retained messages and routes. It walks
     /// over all retained messages, so call it on a thread that may block.
-    pub fn suggest_device_topics(&self) -> Vec<DevicePattern> {
-        let retained = self.node.meta.read().retained().tree().clone();
+    pub fn suggest(self) -> Vec<DevicePattern> {
+        let retained = self.cluster.node.meta.read().retained().tree().clone();
         let sample = sample(retained.iter(), retained.len(), SAMPLE);
         let topics =
             Vec::from_iter(sample.map(|one| String::from_utf8_lossy(one.topic()).into_owned()));
-        let filters = self.node.meta.read().routes().sample_durable(SAMPLE);
-        suggest(&[topics, filters], self.device_topics().topics())
+        let filters = self
+            .cluster
+            .node
+            .meta
+            .read()
+            .routes()
+            .sample_durable(SAMPLE);
+        suggest(&[topics, filters], self.cluster.device_topics().topics())
     }
 
     async fn change_patterns(
-        &self,
+        self,
         step: Step,
         pattern: &str,
         proposed_index: u64,
@@ -152,11 +170,11 @@ impl Cluster {
             topics: Vec::new(),
         });
         let committed = timeout(
-            self.barrier_max(),
-            self.incarnation()?.proposers.meta(command),
+            self.cluster.barrier_max(),
+            self.cluster.incarnation()?.proposers.meta(command),
         );
         let (index, reply) = committed.await.map_err(|_| Refused::TimedOut)??;
-        self.node.meta_applied(index).await;
+        self.cluster.node.meta_applied(index).await;
         match RefusedReply::decode(reply)
             .map_err(|_| Refused::NotServing)?
             .reason
@@ -167,10 +185,15 @@ impl Cluster {
     }
 
     /// Searches the meta group in short steps, so that apply never waits for long.
-    async fn first_retained(&self, filter: &TopicFilter) -> Option<String> {
+    async fn first_retained(self, filter: &TopicFilter) -> Option<String> {
         let mut after = None;
         loop {
-            let page = self.meta_page(&self.node.meta.read(), filter, after.as_deref(), 1);
+            let page = self.cluster.retained().meta_page(
+                &self.cluster.node.meta.read(),
+                filter,
+                after.as_deref(),
+                1,
+            );
             if let Some(one) = page.found.first() {
                 return Some(String::from_utf8_lossy(one.retained.topic()).into_owned());
             }

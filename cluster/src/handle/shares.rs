@@ -22,7 +22,6 @@ use futures::future::{BoxFuture, try_join_all};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use super::Cluster;
 use super::member_lanes::MemberLanes;
 use super::share_lane::{LaneId, MemberLane};
 use super::subscribed::route;
@@ -78,6 +77,37 @@ impl std::fmt::Debug for ShareMembership {
 }
 
 impl ShareMembership {
+    pub(super) fn new(
+        node: &Arc<Node>,
+        filter: &SubscriptionFilter,
+        client: &[u8],
+        epoch: u64,
+    ) -> Option<Self> {
+        let incarnation = node.incarnation()?;
+        let key = QueueKey {
+            client: Bytes::copy_from_slice(client),
+            epoch,
+            share: filter.to_string().into(),
+        };
+        let home = MemberLane::new(
+            node,
+            &incarnation,
+            incarnation.group_of(&key.share),
+            key.clone(),
+        );
+        Some(Self {
+            node: Arc::clone(node),
+            incarnation,
+            filter: filter.clone(),
+            key,
+            lanes: Arc::new(MemberLanes::new(home)),
+            former: OnceLock::new(),
+            is_last: AtomicBool::new(false),
+            window: AtomicU32::new(0),
+            is_hurried: AtomicBool::new(false),
+        })
+    }
+
     /// The subscription.
     pub fn filter(&self) -> &SubscriptionFilter {
         &self.filter
@@ -399,47 +429,8 @@ async fn without_queue(
     }
 }
 
-fn queue_route_of(node: &Node, filter: &SubscriptionFilter) -> Option<QueueRoute> {
+pub(super) fn queue_route_of(node: &Node, filter: &SubscriptionFilter) -> Option<QueueRoute> {
     let meta = node.meta.read();
     meta.routes()
         .queue_route(filter.share.as_ref()?, &filter.filter)
-}
-
-impl Cluster {
-    /// Creates a connection's membership, which starts with [`ShareMembership::join`]. Returns `None` if this node is not Up.
-    pub fn share_part(
-        &self,
-        filter: &SubscriptionFilter,
-        client: &[u8],
-        epoch: u64,
-    ) -> Option<ShareMembership> {
-        let incarnation = self.node.incarnation()?;
-        let key = QueueKey {
-            client: Bytes::copy_from_slice(client),
-            epoch,
-            share: filter.to_string().into(),
-        };
-        let home = MemberLane::new(
-            &self.node,
-            &incarnation,
-            incarnation.group_of(&key.share),
-            key.clone(),
-        );
-        Some(ShareMembership {
-            node: Arc::clone(&self.node),
-            incarnation,
-            filter: filter.clone(),
-            key,
-            lanes: Arc::new(MemberLanes::new(home)),
-            former: OnceLock::new(),
-            is_last: AtomicBool::new(false),
-            window: AtomicU32::new(0),
-            is_hurried: AtomicBool::new(false),
-        })
-    }
-
-    /// The route to the queue of a shared subscription, if it has one.
-    pub fn queue_route(&self, filter: &SubscriptionFilter) -> Option<QueueRoute> {
-        queue_route_of(&self.node, filter)
-    }
 }

@@ -21,6 +21,12 @@ use tokio::sync::oneshot;
 use super::Cluster;
 use crate::runtime::{Incarnation, Message, Node};
 
+/// The sinks of the cluster.
+#[derive(Clone, Copy)]
+pub struct SinkCatalog<'a> {
+    pub(super) cluster: &'a Cluster,
+}
+
 /// One lane of a sink, for one incarnation. Any node can change it, and a node with a replica can read it.
 pub struct SinkLane {
     node: Arc<Node>,
@@ -29,41 +35,48 @@ pub struct SinkLane {
     pub id: Bytes,
 }
 
-impl Cluster {
+impl SinkCatalog<'_> {
     /// Takes no lock.
     #[inline]
-    pub fn has_sinks(&self) -> bool {
-        self.node.meta.has_sinks()
+    pub fn exist(self) -> bool {
+        self.cluster.node.meta.has_sinks()
     }
 
     /// All sinks, sorted by name.
-    pub fn sinks(&self) -> Vec<Arc<Sink>> {
-        self.node.meta.read().sinks().iter().cloned().collect()
+    pub fn all(self) -> Vec<Arc<Sink>> {
+        self.cluster
+            .node
+            .meta
+            .read()
+            .sinks()
+            .iter()
+            .cloned()
+            .collect()
     }
 
-    pub fn sink(&self, name: &str) -> Option<Arc<Sink>> {
-        self.node.meta.read().sinks().get(name).cloned()
+    pub fn get(self, name: &str) -> Option<Arc<Sink>> {
+        self.cluster.node.meta.read().sinks().get(name).cloned()
     }
 
     /// Waits until sinks may have changed since the last call. Supports only one caller.
-    pub async fn sinks_changed(&self) {
-        self.node.meta.sinks_changed().await;
+    pub async fn changed(self) {
+        self.cluster.node.meta.sinks_changed().await;
     }
 
     /// The lanes that take a message. [`Cluster::route_epoch`] covers them.
     #[inline]
-    pub fn matching_lanes(&self, topic: &TopicName, publisher: &[u8]) -> Vec<MatchedLane> {
-        if !self.has_sinks() {
+    pub fn matching_lanes(self, topic: &TopicName, publisher: &[u8]) -> Vec<MatchedLane> {
+        if !self.exist() {
             return Vec::new();
         }
-        let meta = self.node.meta.read();
+        let meta = self.cluster.node.meta.read();
         meta.sinks()
             .matching(topic, publisher, meta.settings().session_groups)
     }
 
     /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
-    pub async fn change_sink(
-        &self,
+    pub async fn change(
+        self,
         change: Change,
         precondition: Option<Precondition>,
     ) -> Result<Outcome, Refused> {
@@ -71,14 +84,14 @@ impl Cluster {
             change: Some(change),
             precondition,
         });
-        let reply = SinkReply::decode(self.commit_everywhere(command).await?);
+        let reply = SinkReply::decode(self.cluster.commit_everywhere(command).await?);
         Ok(reply.map_err(|_| Refused::NotServing)?.outcome())
     }
 
-    pub fn sink_lane(&self, id: &Bytes) -> Result<SinkLane, Refused> {
-        let incarnation = self.incarnation()?;
+    pub fn lane(self, id: &Bytes) -> Result<SinkLane, Refused> {
+        let incarnation = self.cluster.incarnation()?;
         Ok(SinkLane {
-            node: Arc::clone(&self.node),
+            node: Arc::clone(&self.cluster.node),
             group: incarnation.group_of(id),
             incarnation,
             id: id.clone(),

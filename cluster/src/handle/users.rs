@@ -11,34 +11,40 @@ use prost::Message as _;
 
 use super::Cluster;
 
-impl Cluster {
-    pub fn user_directory(&self) -> Arc<dyn Directory> {
-        self.node.meta.clone()
+/// The users and roles of the cluster.
+#[derive(Clone, Copy)]
+pub struct UserStore<'a> {
+    pub(super) cluster: &'a Cluster,
+}
+
+impl UserStore<'_> {
+    pub fn directory(self) -> Arc<dyn Directory> {
+        self.cluster.node.meta.clone()
     }
 
     /// `read` blocks apply. For long work, it should clone the users.
-    pub fn read_users<T>(&self, read: impl FnOnce(&Users) -> T) -> T {
-        read(self.node.meta.read().users())
+    pub fn read<T>(self, read: impl FnOnce(&Users) -> T) -> T {
+        read(self.cluster.node.meta.read().users())
     }
 
     /// The limit for [`Users::memory`].
-    pub fn users_memory_max(&self) -> u64 {
-        self.node.meta.read().users_memory_max()
+    pub fn memory_max(self) -> u64 {
+        self.cluster.node.meta.read().users_memory_max()
     }
 
     /// Waits until users may have changed since the last call. Supports only one caller.
-    pub async fn users_changed(&self) {
-        self.node.meta.users_changed().await;
+    pub async fn changed(self) {
+        self.cluster.node.meta.users_changed().await;
     }
 
     /// The users that have changed since the last call.
-    pub fn take_changed_users(&self) -> Changed {
-        self.node.meta.take_changed_users()
+    pub fn take_changed(self) -> Changed {
+        self.cluster.node.meta.take_changed_users()
     }
 
     /// Commits a valid change, and waits until every node that is Up has applied it. The cluster must have the feature level.
-    pub async fn change_users(
-        &self,
+    pub async fn change(
+        self,
         change: Change,
         precondition: Option<Precondition>,
     ) -> Result<UsersReply, Refused> {
@@ -47,7 +53,7 @@ impl Cluster {
             precondition,
             ..ChangeUsers::default()
         });
-        let reply = self.commit_everywhere(command).await?;
+        let reply = self.cluster.commit_everywhere(command).await?;
         UsersReply::decode(reply).map_err(|_| Refused::NotServing)
     }
 }

@@ -166,7 +166,7 @@ async fn the_journal_stays_short_while_one_topic_is_updated_and_the_other_groups
     // 50 MB in all; the session groups write a few entries at the start only.
     let mut longest = 0;
     for _ in 0..100 {
-        let updates = (0..25).map(|_| alone.retain(update(20_000), None));
+        let updates = (0..25).map(|_| alone.retained().retain(update(20_000), None));
         for outcome in futures::future::join_all(updates).await {
             assert_eq!(outcome.unwrap().1, retain_reply::Result::Stored);
         }
@@ -181,7 +181,7 @@ async fn the_journal_stays_short_while_one_topic_is_updated_and_the_other_groups
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(alone.status().retained.0, 1);
-    alone.shutdown().await;
+    alone.nodes().shutdown().await;
     // Check how much the next start has to read.
     let journal = Journal::open(&dir.path().join("journal"), limits().journal).unwrap();
     assert!(journal.stats().bytes < 12 * MB, "{journal:?}");
@@ -204,7 +204,7 @@ async fn a_placement_of_long_ago_removes_no_log() {
         "the log is gone"
     );
     node.groups.write().insert(id, not_started);
-    alone.shutdown().await;
+    alone.nodes().shutdown().await;
 }
 
 /// A node may be Up while its meta replica lags. The group may have come back meanwhile, so only the leader's word counts.
@@ -239,7 +239,7 @@ async fn a_placement_that_cannot_be_confirmed_removes_no_log() {
 
     // The replica that applies the placement lags from now on, and the other node no longer answers.
     node.meta_group.shutdown().await;
-    second.shutdown().await;
+    second.nodes().shutdown().await;
     let entry = Record {
         index: 0,
         term: 1,
@@ -255,7 +255,7 @@ async fn a_placement_that_cannot_be_confirmed_removes_no_log() {
     appended.await.unwrap().unwrap();
     clear_leftovers(node, &placement).await;
     assert!(has_log(moved), "the log is gone");
-    first.shutdown().await;
+    first.nodes().shutdown().await;
 }
 
 /// The test uses one thread, so that no task marks the replica as caught up again.
@@ -281,7 +281,7 @@ async fn quotas_do_not_trust_a_replica_that_waits_for_its_snapshot() {
         .send_if_modified(|all| all.remove(&new));
     assert_eq!(budget(), before - 7);
     assert_eq!(far_groups(&incarnation, own), [new]);
-    alone.shutdown().await;
+    alone.nodes().shutdown().await;
 }
 
 /// The founder may crash when it has sent only the list of voters. Its successor may not have it in `cluster.join`.

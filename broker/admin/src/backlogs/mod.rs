@@ -71,7 +71,7 @@ impl Query for Notice {
     type Answer = ();
 
     async fn answer(self, context: Context) {
-        if self.node != context.shared.cluster().node_name() {
+        if self.node != context.shared.cluster().nodes().node_name() {
             context.vitals.outlook.hear(self);
         }
     }

@@ -45,11 +45,11 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Tells whether a look would find nothing new. If so, it counts as done. This visits no session.
     pub(super) fn rests(&mut self, cluster: &Cluster, now: Instant) -> bool {
-        let all = cluster.group_copies();
+        let all = cluster.queues().group_copies();
         let is_calm = |one: &GroupCopies| {
             self.groups
                 .get(&one.group)
-                .is_some_and(|group| group.is_calm(one, cluster.state_time_ms(one.group)))
+                .is_some_and(|group| group.is_calm(one, cluster.queues().state_time_ms(one.group)))
         };
         // A derived limit moves with each measurement.
         let percents = |budget: BacklogBudget| {
@@ -59,9 +59,9 @@ impl Watcher {
             ]
             .map(|(bytes, max)| (bytes, bytes.saturating_mul(100) / max.max(1)))
         };
-        let is_same_budget = self
-            .budget
-            .is_some_and(|(budget, ..)| percents(budget) == percents(cluster.backlog_budget()));
+        let is_same_budget = self.budget.is_some_and(|(budget, ..)| {
+            percents(budget) == percents(cluster.queues().backlog_budget())
+        });
         let are_calm = all.len() == self.groups.len() && all.iter().all(is_calm);
         if self.is_budget_filling || !is_same_budget || !are_calm {
             return false;
@@ -78,16 +78,16 @@ impl Watcher {
 
     /// Visits the queues of the groups that have changed. `heard` are the notices of the other nodes.
     pub(super) fn look(&mut self, cluster: &Cluster, heard: &[Notice], now: Instant) -> Findings {
-        let all = cluster.group_copies();
+        let all = cluster.queues().group_copies();
         self.groups
             .retain(|id, _| all.iter().any(|one| one.group == *id));
         // A replica that is being copied to this node is no growth.
-        let arriving = cluster.membership().arriving();
+        let arriving = cluster.nodes().membership().arriving();
         if !arriving.is_empty() {
             self.budget = None;
         }
-        let node = cluster.node_name();
-        let pressure = self.observe_budget(cluster.backlog_budget(), &node, now);
+        let node = cluster.nodes().node_name();
+        let pressure = self.observe_budget(cluster.queues().backlog_budget(), &node, now);
         let wholes = &Wholes::of(self.groups.values());
         let others = heard.iter().filter_map(|notice| notice.pressure.as_ref());
         for copies in all {
@@ -99,7 +99,7 @@ impl Watcher {
             if arriving.contains(&copies.group) && !copies.is_led {
                 *group = Group::default();
             }
-            let time_ms = cluster.state_time_ms(copies.group);
+            let time_ms = cluster.queues().state_time_ms(copies.group);
             if group.is_calm(&copies, time_ms) {
                 group.rest(copies, now);
             } else {
@@ -108,7 +108,7 @@ impl Watcher {
                     copies,
                     Around { pressures, wholes },
                     (now, time_ms),
-                    |visit| cluster.visit_backlogs(copies.group, visit),
+                    |visit| cluster.queues().visit_backlogs(copies.group, visit),
                 );
             }
             self.note_ends(cluster, copies);
@@ -243,7 +243,7 @@ impl Watcher {
             let one = pick(&group.found.ages)?;
             Some((
                 one.due_ms
-                    .saturating_sub(cluster.state_time_ms(*id))
+                    .saturating_sub(cluster.queues().state_time_ms(*id))
                     .div_ceil(1_000),
                 one,
             ))
@@ -293,7 +293,7 @@ impl Watcher {
         let of_node = pressure.and_then(|budget| {
             Some((
                 budget.full_in_s?,
-                words::limit_of_node(budget.limit, &cluster.node_name()),
+                words::limit_of_node(budget.limit, &cluster.nodes().node_name()),
             ))
         });
         let is_growing = of_queue.is_some() || of_node.is_some();
@@ -320,7 +320,7 @@ impl Watcher {
 
     /// Counts and logs the queues of a group that have ended with messages. Only its leader does.
     fn note_ends(&mut self, cluster: &Cluster, copies: GroupCopies) {
-        let ended = cluster.take_ended_backlogs(copies.group);
+        let ended = cluster.queues().take_ended_backlogs(copies.group);
         for one in ended.into_iter().filter(|_| copies.is_led) {
             match one.cause {
                 EndCause::Expired => {

@@ -44,7 +44,10 @@ impl Access {
 /// `None` unless the cluster stores users, and this node lacks `auth.cluster`.
 pub(crate) fn ignored_users(shared: &Shared) -> Option<Problem> {
     let is_ignoring = !shared.auth.has_cluster_users()
-        && shared.cluster().read_users(|users| users.user_count() > 0);
+        && shared
+            .cluster()
+            .users()
+            .read(|users| users.user_count() > 0);
     is_ignoring.then(|| lacks_cluster_users().problem(Kind::UsersIgnored))?
 }
 
@@ -60,10 +63,10 @@ fn lacks_cluster_users() -> Judgement {
 /// Says that each node computes the slow hashes again, if that is so. Takes time linear in the users.
 pub(crate) fn unshared_logins(shared: &Shared) -> Option<Judgement> {
     let cluster = shared.cluster();
-    if cluster.shares_logins() || cluster.other_up_nodes().is_empty() {
+    if cluster.nodes().shares_logins() || cluster.nodes().other_up_nodes().is_empty() {
         return None;
     }
-    let stored = cluster.read_users(Users::clone).into_records();
+    let stored = cluster.users().read(Users::clone).into_records();
     let chosen = stored.filter(|user| !user.hash.is_empty() && !secret::is_hash(&user.hash));
     let count = shared.auth.summary().count + chosen.take(MANY_PASSWORDS).count();
     let found = "nodes share checked passwords only with TLS between them: after a failover, each such login needs a slow hash again";

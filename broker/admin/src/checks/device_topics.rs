@@ -20,12 +20,12 @@ const WATCH: Duration = Duration::from_secs(1);
 /// Returns `None` if there is nothing to suggest. `rate` is the changes a second of the meta group, if the caller knows that.
 pub(crate) async fn suggestion(shared: &Shared, rate: Option<f64>) -> Option<Judgement> {
     let cluster = shared.cluster().clone();
-    let before = cluster.meta_load();
+    let before = cluster.patterns().meta_load();
     let items = before.retained + before.routes;
     if items < ITEMS_MIN || cluster.feature_level() < FeatureLevel::DEVICE_TOPICS {
         return None;
     }
-    let patterns = erased::spawn_blocking(move || cluster.suggest_device_topics());
+    let patterns = erased::spawn_blocking(move || cluster.patterns().suggest());
     let patterns = patterns.await.ok().filter(|all| !all.is_empty())?;
     let mut finding = format!(
         "every node holds {} retained messages and {} routes",
@@ -54,7 +54,7 @@ pub(crate) async fn suggestion(shared: &Shared, rate: Option<f64>) -> Option<Jud
 }
 
 async fn watch_rate(shared: &Shared) -> f64 {
-    let total = || shared.cluster().meta_load().changes;
+    let total = || shared.cluster().patterns().meta_load().changes;
     let (began, first) = (Instant::now(), total());
     tokio::time::sleep(WATCH).await;
     total().saturating_sub(first) as f64 / began.elapsed().as_secs_f64()

@@ -107,12 +107,12 @@ async fn check_names(shared: &Shared) -> Vec<Judgement> {
         address.host().parse::<IpAddr>().is_err() && seen.insert(address.host().to_owned())
     });
     let hosts = join_all(named.map(|(used, address)| async move {
-        let result = timeout(CHECK_MAX, cluster.check_host(address.host())).await;
+        let result = timeout(CHECK_MAX, cluster.checks().host(address.host())).await;
         Lookup::new(used, address.host(), result.ok())
     }));
     let discovery = async {
         let name = config.discover_dns.as_ref()?.to_string();
-        let result = match timeout(CHECK_MAX, cluster.check_discovery()).await {
+        let result = match timeout(CHECK_MAX, cluster.checks().discovery()).await {
             Ok(found) => Some(found?.map(drop)),
             Err(_) => None,
         };
@@ -129,7 +129,7 @@ async fn check_ports(shared: &Shared) -> Vec<Judgement> {
     let probes = others.map(|node| async move {
         let result = timeout(
             CHECK_MAX,
-            shared.cluster().check_port(node.id, &node.address),
+            shared.cluster().checks().port(node.id, &node.address),
         )
         .await;
         (node, result.unwrap_or_else(|_| Err("no answer".into())))

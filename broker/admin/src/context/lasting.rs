@@ -92,6 +92,7 @@ fn look(context: &Context) -> Vec<Found> {
     for sink in shared
         .cluster()
         .sinks()
+        .all()
         .iter()
         .filter(|sink| sink.record.paused)
     {
@@ -180,7 +181,7 @@ fn weaknesses(status: &Status) -> Vec<Found> {
 /// The queues above 80 % of their limits: those of this node's clients, and those in the groups that it leads.
 pub(crate) fn nearly_full_queues(shared: &Shared, census: &Census) -> u64 {
     let led = shared.cluster().led_sessions();
-    let shares = shared.cluster().share_queues().into_iter();
+    let shares = shared.cluster().shares().all().into_iter();
     let full = shares.filter(|(group, queue, _)| {
         queue.is_nearly_full && led.iter().any(|one| one.group == *group)
     });

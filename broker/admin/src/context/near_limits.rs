@@ -47,7 +47,7 @@ impl NearLimits {
         let (mut look, mut logged) = (flotte_cluster::tick::interval(LOOK_EVERY), BTreeSet::new());
         loop {
             look.tick().await;
-            let quotas = shared.cluster().quota_uses().await;
+            let quotas = shared.cluster().queues().quota_uses().await;
             *self.0.lock() = quotas;
             for one in self.uses(shared, &shared.cluster().status()) {
                 gauge!("flotte_limit_used_ratio", "limit" => one.name)
@@ -116,8 +116,8 @@ fn of_node(shared: &Shared) -> Vec<LimitUse> {
 fn of_users(shared: &Shared) -> LimitUse {
     LimitUse {
         name: "users_memory",
-        used: shared.cluster().read_users(|users| users.memory()),
-        max: Some(shared.cluster().users_memory_max()),
+        used: shared.cluster().users().read(|users| users.memory()),
+        max: Some(shared.cluster().users().memory_max()),
         sentence: "users and roles take {} of their memory, and further ones are refused: remove some, or give the smallest node more memory".into(),
     }
 }

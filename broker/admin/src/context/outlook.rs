@@ -98,14 +98,14 @@ impl Outlook {
 
     /// This node's budget for backlogs.
     pub(crate) fn budget(&self, shared: &Shared) -> BacklogRoom {
-        let budget = shared.cluster().backlog_budget();
+        let budget = shared.cluster().queues().backlog_budget();
         let limit = |max: u64| (max < u64::MAX).then_some(max);
         BacklogRoom {
             memory_bytes: budget.memory_bytes,
             memory_max: limit(budget.memory_max),
             disk_bytes: budget.disk_bytes,
             disk_max: limit(budget.disk_max),
-            outage_s: shared.cluster().backlog_outage_s(),
+            outage_s: shared.cluster().queues().backlog_outage_s(),
             full_in_s: self
                 .own()
                 .notice

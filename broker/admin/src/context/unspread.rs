@@ -105,11 +105,11 @@ pub(crate) async fn keep_looking(shared: &Shared) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let (cluster, mut items) = (shared.cluster(), Vec::new());
-        if cluster.has_more_nodes_than_replicas()
+        if cluster.shares().has_more_nodes_than_replicas()
             && cluster.feature_level() >= FeatureLevel::ADDED_LANES
         {
             items = queues(shared);
-            let rate = totals.rate(cluster.meta_load().changes, Instant::now());
+            let rate = totals.rate(cluster.patterns().meta_load().changes, Instant::now());
             search = search_patterns(shared, search, rate).await;
             items.extend(search.as_ref().and_then(|one| one.found.clone()));
             count = count_clients(shared, count).await;
@@ -121,7 +121,7 @@ pub(crate) async fn keep_looking(shared: &Shared) {
         for Unspread { what, command } in items.iter().filter(|one| !reported.contains(one)) {
             info!(what, command, "some work does not spread over the nodes");
         }
-        let node = cluster.node_name();
+        let node = cluster.nodes().node_name();
         let report = Report { node, items };
         queries::ask_all_within(shared, &report, ANSWER_MAX).await;
         (reported, reported_at) = (report.items, Instant::now());
@@ -129,10 +129,10 @@ pub(crate) async fn keep_looking(shared: &Shared) {
 }
 
 fn queues(shared: &Shared) -> Vec<Unspread> {
-    let mut all = shared.cluster().lacking_lanes();
+    let mut all = shared.cluster().shares().lacking_lanes();
     all.retain(|(text, _)| {
         let filter = SubscriptionFilter::try_from(text.as_str());
-        shared.cluster().possible_lanes() > 0
+        shared.cluster().shares().possible_lanes() > 0
             && filter.is_ok_and(|filter| shared.router.allows_lanes(&filter))
     });
     let is_automatic = shared.config.shared.lanes_after_s > 0;
@@ -170,7 +170,7 @@ fn leads(status: &Status) -> bool {
 async fn count_clients(shared: &Shared, last: Option<Count>) -> Option<Count> {
     let cluster = shared.cluster();
     leads(&cluster.status()).then_some(())?;
-    let nodes = cluster.serving().len();
+    let nodes = cluster.nodes().serving().len();
     let is_current = |one: &Count| one.nodes == nodes && one.at.elapsed() < COUNT_EVERY;
     if last.as_ref().is_some_and(is_current) {
         return last;
@@ -204,7 +204,10 @@ fn uneven_clients(counts: &[(String, u64)]) -> Option<Unspread> {
 async fn search_patterns(shared: &Shared, last: Option<Search>, rate: f64) -> Option<Search> {
     let (cluster, status) = (shared.cluster(), shared.cluster().status());
     leads(&status).then_some(())?;
-    let (load, is_busy) = (cluster.meta_load(), rate >= BUSY_CHANGES_A_SECOND);
+    let (load, is_busy) = (
+        cluster.patterns().meta_load(),
+        rate >= BUSY_CHANGES_A_SECOND,
+    );
     let patterns = cluster.device_topics().topics().patterns().len();
     let (shape, items) = ((status.nodes.len(), patterns), load.retained + load.routes);
     let is_current = |one: &Search| {

@@ -149,7 +149,7 @@ async fn send(
     ask: Result<ClientsAsk, String>,
 ) -> Result<ClientsResponse, String> {
     let request = ClientsRequest { ask: Some(ask?) };
-    let response = shared.cluster().ask_clients(node, request);
+    let response = shared.cluster().nodes().ask_clients(node, request);
     response.await.map_err(|why| why.to_string())
 }
 

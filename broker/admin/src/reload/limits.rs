@@ -22,7 +22,10 @@ pub(super) fn part(shared: Arc<Shared>, current: Arc<Mutex<Config>>) -> Reloadab
             current.lock().clone_from(&config);
             shared.admission.set(&config.limits);
             shared.limits.write().reload(&config.session);
-            let applied = shared.cluster().set_backlog_limits(backlog_config(&config));
+            let applied = shared
+                .cluster()
+                .queues()
+                .set_backlog_limits(backlog_config(&config));
             let is_late = !Handle::current().block_on(applied);
             Ok(Vec::from_iter(is_late.then(|| LATE.to_owned())))
         }))

@@ -28,7 +28,7 @@ pub(crate) fn check_origin(context: &Context, request: &Request) -> Result<(), R
 /// Whether a member has this name, or advertises it.
 fn is_of_a_node(context: &Context, host: &Host) -> bool {
     let cluster = context.shared.cluster();
-    let own = [cluster.node_name(), cluster.advertise()];
+    let own = [cluster.nodes().node_name(), cluster.advertise()];
     let members = cluster.status().nodes.into_iter();
     let mut names = members
         .flat_map(|node| [node.name, node.address])

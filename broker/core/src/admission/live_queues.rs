@@ -47,7 +47,7 @@ impl Caps {
         let long = tokio::task::spawn_blocking(move || long_queues(&searching));
         let long = long.await.unwrap_or_default();
         self.next_search = Some(began + began.elapsed() * SEARCH_SHARE);
-        let rivals = [0, shared.cluster().backlog_budget().memory_bytes];
+        let rivals = [0, shared.cluster().queues().backlog_budget().memory_bytes];
         for kind in (0..2).filter(|kind| are_due[*kind]) {
             let sizes = long.iter().map(|(bytes, _)| bytes[kind]);
             let sizes: Vec<usize> = sizes.filter(|bytes| *bytes > SHORT_QUEUE_BYTES).collect();

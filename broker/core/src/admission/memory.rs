@@ -147,7 +147,7 @@ fn review(shared: &Shared, config: &limits::Config) {
         .router
         .limit_fetched(high_water.map(|high_water| high_water / 8));
     let budget = retained_budget(config, &shared.config.retained);
-    shared.cluster().set_retained_budget(budget);
+    shared.cluster().retained().set_budget(budget);
 }
 
 fn log_limits(total: Option<u64>, high_water: Option<u64>) {

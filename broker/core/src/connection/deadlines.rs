@@ -201,7 +201,7 @@ impl Connection {
         if !group.is_some_and(|group| shared.cluster().is_full_for(group))
             || shares
                 .iter()
-                .any(|share| shared.cluster().queue_route(share).is_some())
+                .any(|share| shared.cluster().shares().queue_route(share).is_some())
         {
             return Ok(());
         }

@@ -520,7 +520,7 @@ impl Connection {
             }
         }
         if self.publisher.pause(self.input.next_kind()) == Some(Wait::Publishes) {
-            self.worker.shared.cluster().hurry_retained();
+            self.worker.shared.cluster().retained().hurry();
         }
         self.input.detach(&self.decoder);
         Ok(())

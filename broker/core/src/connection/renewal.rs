@@ -201,6 +201,7 @@ impl Renewal {
         };
         let reply = shared
             .cluster()
+            .clients()
             .change_will(command, subject.username.as_deref());
         match reply.await.map_err(reason_of)?.outcome() {
             WillOutcome::Changed => Ok(()),

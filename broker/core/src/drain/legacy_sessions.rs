@@ -58,7 +58,12 @@ async fn end(shared: &Shared, sessions: Vec<Arc<Session>>) {
     drain::send_some_away(connected, SENDING_TIME).await;
     for session in offline {
         let client = session.client.as_bytes().clone();
-        if let Err(error) = shared.cluster().purge_left(client, session.epoch()).await {
+        if let Err(error) = shared
+            .cluster()
+            .clients()
+            .purge_left(client, session.epoch())
+            .await
+        {
             warn!(%error, "cannot end a legacy session yet");
             return;
         }

@@ -57,7 +57,7 @@ pub fn reference(shared: &Shared, listener: &Listener, reason: ReasonCode) -> Op
     if let Some(configured) = configured {
         return ByteStr::try_from(configured.as_str()).ok();
     }
-    let others = shared.cluster().elsewhere(
+    let others = shared.cluster().nodes().elsewhere(
         listener.name.as_str(),
         listener.protocol.as_str(),
         &shared.rebalancing.targets(),

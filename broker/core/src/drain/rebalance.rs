@@ -44,10 +44,14 @@ pub fn begin(shared: &Arc<Shared>) {
 
 /// The id, name and load of each serving node. The load is `None` if the node does not answer.
 pub async fn loads(cluster: &Cluster) -> Vec<(NodeId, String, Option<Load>)> {
-    let serving = cluster.serving().into_iter().map(|(id, name)| async move {
-        let load = cluster.load(id, None).await;
-        (id, name, load)
-    });
+    let serving = cluster
+        .nodes()
+        .serving()
+        .into_iter()
+        .map(|(id, name)| async move {
+            let load = cluster.nodes().load(id, None).await;
+            (id, name, load)
+        });
     futures::future::join_all(serving).await
 }
 
@@ -133,7 +137,7 @@ async fn run(cluster: &Cluster) {
                 keep,
                 to: to.clone(),
             };
-            if cluster.load(node, Some(shed)).await.is_none() {
+            if cluster.nodes().load(node, Some(shed)).await.is_none() {
                 warn!(%node, "the node did not answer the request to move clients");
             }
         }

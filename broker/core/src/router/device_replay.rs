@@ -31,7 +31,7 @@ impl Router {
             replay.upto = upto;
             replay.bounds = match replay.session.stored().filter(|_| replay.is_own()) {
                 Some(stored) => RetainedBounds::of_group(stored.session().group(), subscribed),
-                None => cluster.retained_bounds(&replay.filter),
+                None => cluster.retained().bounds(&replay.filter),
             };
         }
         if replays.iter().all(|replay| replay.bounds.is_known()) {
@@ -39,7 +39,7 @@ impl Router {
         }
         let fixed = replays
             .iter_mut()
-            .map(|one| cluster.fix_bounds(&mut one.bounds));
+            .map(|one| cluster.retained().fix_bounds(&mut one.bounds));
         let _ = timeout(BOUNDS_WITHIN, join_all(fixed)).await;
         for replay in replays {
             // A later bound covers messages from after the SUBACK, which the replay must not replace.
@@ -55,7 +55,7 @@ impl Router {
         }
         let mut bounds = replay.bounds.clone();
         let fixed = replay
-            .unless_cancelled(self.cluster().fix_bounds(&mut bounds))
+            .unless_cancelled(self.cluster().retained().fix_bounds(&mut bounds))
             .await;
         replay.bounds = bounds;
         fixed.is_some()
@@ -64,7 +64,7 @@ impl Router {
     /// Waits until the session's queue has the live copies of all messages within the replay's bounds. Once is enough.
     pub(super) async fn wait_for_device_copies(&self, replay: &mut Replay) -> Result<(), Refused> {
         if !replay.has_live_copies {
-            self.cluster().routed_now().await?;
+            self.cluster().retained().routed_now().await?;
             if let Some(stored) = replay.session.stored() {
                 stored.catch_up_now().await?;
             }

@@ -33,7 +33,7 @@ impl Router {
             progress.repeats = self.queue.window as usize;
         }
         replay.upto = self.cluster().read_index().await?;
-        replay.bounds = self.cluster().retained_bounds(&replay.filter);
+        replay.bounds = self.cluster().retained().bounds(&replay.filter);
         Ok(true)
     }
 

@@ -230,7 +230,10 @@ impl Router {
                 .into_iter()
                 .map(|target| self.matched_share(target, publisher))
                 .collect(),
-            sinks: self.cluster.matching_lanes(topic, publisher.as_bytes()),
+            sinks: self
+                .cluster
+                .sinks()
+                .matching_lanes(topic, publisher.as_bytes()),
             is_own,
             follows_ordered: OnceLock::new(),
             owner,

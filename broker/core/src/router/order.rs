@@ -82,10 +82,14 @@ impl Router {
         if announced.is_some_and(|all| all.read().contains(client, topic)) {
             // This may be a false match, which other nodes do not share.
             let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-            tokio::spawn(self.cluster.order_topic(&message.topic, client, epoch));
+            tokio::spawn(
+                self.cluster
+                    .order()
+                    .order_topic(&message.topic, client, epoch),
+            );
             return true;
         }
-        self.cluster.was_ordered(&message.topic, client)
+        self.cluster.order().was_ordered(&message.topic, client)
     }
 
     fn pass_fence(&self, key: &[u8], origin: Origin) -> bool {

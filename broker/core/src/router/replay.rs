@@ -126,7 +126,7 @@ impl Router {
         replay.progress.is_some()
             || !replay.bounds.is_empty()
             || super::is_sys_filter(&replay.filter)
-            || self.cluster().may_have_retained(&replay.filter)
+            || self.cluster().retained().may_match(&replay.filter)
     }
 
     /// Sends all matching messages that were retained up to the replay's index. Later messages arrive live. Returns the replay if
@@ -220,7 +220,7 @@ impl Router {
             stale = Some(page);
             self.cluster().read_index().await?;
             reader.applied.reset();
-            let fixed = self.cluster().fix_bounds(&mut reader.applied);
+            let fixed = self.cluster().retained().fix_bounds(&mut reader.applied);
             if replay.unless_cancelled(fixed).await.is_none() {
                 break;
             }
@@ -256,7 +256,7 @@ impl Router {
             if !replay.bounds.is_empty() {
                 return self.wait_for_device_copies(replay).await;
             }
-            self.cluster().routed(replay.upto).await?;
+            self.cluster().retained().routed(replay.upto).await?;
             match replay.session.stored() {
                 Some(stored) => stored.catch_up(replay.upto).await,
                 None => Ok(()),
@@ -274,7 +274,9 @@ impl Router {
         reader: &Reader,
     ) -> Option<Page> {
         let cluster = self.cluster();
-        let read = cluster.read_retained(&replay.filter, &reader.applied, after, reader.limit);
+        let read = cluster
+            .retained()
+            .read(&replay.filter, &reader.applied, after, reader.limit);
         let mut page = replay.unless_cancelled(read).await?;
         let upto = |one: &Found| replay.bounds.version_for(one).unwrap_or(replay.upto);
         page.found.retain(|one| {
@@ -283,7 +285,7 @@ impl Router {
         let ages = page
             .found
             .iter()
-            .map(|one| cluster.retained_age(&one.retained));
+            .map(|one| cluster.retained().age(&one.retained));
         let (age, now) = (ages.min().unwrap_or(Duration::MAX), now_ms());
         let messages = page.found.iter().filter_map(|one| {
             // The remaining lifetime is the same in state time and on this node's clock.

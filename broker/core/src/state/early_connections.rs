@@ -50,6 +50,7 @@ pub async fn begin_presence(shared: Arc<Shared>) {
         let begin = |(client, epoch): (ClientId, u64)| async move {
             // An error means that the incarnation has ended, and the connection with it.
             let _ = cluster
+                .clients()
                 .begin_presence(client.as_bytes().clone(), epoch)
                 .await;
         };

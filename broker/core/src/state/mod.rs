@@ -88,7 +88,7 @@ impl Shared {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let shared = Arc::clone(self);
         // Propose before returning, so that the Close is ordered before the client's next request.
-        let closing = self.cluster().close(close);
+        let closing = self.cluster().clients().close(close);
         tokio::spawn(async move {
             // An error means that the incarnation has ended, which closes all its connections anyway.
             let _ = closing.await;
@@ -105,10 +105,13 @@ impl Shared {
     ) -> tokio::task::JoinHandle<()> {
         self.closing.fetch_add(1, Ordering::AcqRel);
         let shared = Arc::clone(self);
-        let uncommitted = self.cluster().hold_uncommitted(close.client.clone());
+        let uncommitted = self
+            .cluster()
+            .order()
+            .hold_uncommitted(close.client.clone());
         tokio::spawn(async move {
             let _ = tokio::time::timeout(CLOSE_WAIT, enqueued).await;
-            let _ = shared.cluster().close(close).await;
+            let _ = shared.cluster().clients().close(close).await;
             drop(uncommitted);
             shared.closing.fetch_sub(1, Ordering::AcqRel);
         })

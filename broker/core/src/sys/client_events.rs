@@ -22,7 +22,7 @@ pub async fn publish_client_events(shared: Arc<Shared>) {
     let Some(reports) = &shared.client_events else {
         return;
     };
-    let node = shared.cluster().node_name();
+    let node = shared.cluster().nodes().node_name();
     while let Some(report) = reports.next().await {
         if let Some(message) = message(&node, &report) {
             shared.router.publish_own(&message.into());

@@ -87,7 +87,7 @@ impl Assignment {
                 "a sink has new dead letters: see `flotte ctl sinks dead`",
                 &first.stamp.reason,
             );
-            let dead = self.cluster.sink_lane(self.sink.dead_lane())?;
+            let dead = self.cluster.sinks().lane(self.sink.dead_lane())?;
             let pause = ROOM_EVERY * (1 + (first.message.payload.len() >> 20) as u32);
             let added = letters
                 .iter()

@@ -99,7 +99,7 @@ impl QueueWatcher for Changes {
 impl Assignment {
     /// Tells whether this node must still send the lane with these settings.
     pub fn is_valid(&self) -> bool {
-        let now = self.cluster.sink(&self.sink.record.name);
+        let now = self.cluster.sinks().get(&self.sink.record.name);
         !self.stop.is_cancelled()
             && self.stand_ins.must_send(&self.lane)
             && now.is_some_and(|now| Arc::ptr_eq(&now, &self.sink))
@@ -144,7 +144,7 @@ impl Assignment {
             _ = pump.run(&changes) => {}
             () = async { self.stop.cancelled().await; sleep(GRACE).await } => {}
         }
-        if !pump.settled.is_empty() && self.cluster.sink(&self.sink.record.name).is_some() {
+        if !pump.settled.is_empty() && self.cluster.sinks().get(&self.sink.record.name).is_some() {
             // If this fails, the next pump repeats the batch.
             let _ = timeout(GRACE, pump.propose(0)).await;
         }
@@ -419,7 +419,11 @@ impl<'a> Pump<'a> {
     /// Returns `None` after a disk error.
     fn batch_of(&mut self, copies: &[QueuedCopy]) -> Option<Batch> {
         let Assignment { cluster, lane, .. } = self.assignment;
-        let batch = Batch::new(self.plan, copies, cluster.state_time_ms(lane.group));
+        let batch = Batch::new(
+            self.plan,
+            copies,
+            cluster.queues().state_time_ms(lane.group),
+        );
         batch
             .map_err(|error| self.why = format!("cannot read the queue: {error}"))
             .ok()

@@ -89,7 +89,7 @@ impl Pump<'_> {
 
     /// The failing lanes share their part of the budget. The first message comes on top, because even a large one needs a witness.
     fn claim_bytes_max(&self) -> u64 {
-        let budget = self.assignment.cluster.backlog_budget();
+        let budget = self.assignment.cluster.queues().backlog_budget();
         let lanes = (self.plan.health.lock().failing()).clamp(1, self.plan.settings.lanes);
         let share = budget.memory_max.min(budget.disk_max) / BUDGET_PART / u64::from(lanes);
         let first = self.waiting(1, 0, self.next + 1).pop();

@@ -139,7 +139,10 @@ impl queries::Query for EventsOf {
 
 impl EventsOf {
     fn find(&self, shared: &Shared) -> Events {
-        let (all, node) = (shared.events_of(&self.client), shared.cluster().node_name());
+        let (all, node) = (
+            shared.events_of(&self.client),
+            shared.cluster().nodes().node_name(),
+        );
         let (newer, older) = all.split_at(all.partition_point(|one| one.at_us >= self.before_us));
         let connect = newer.iter().rfind(|one| one.kind() == Kind::Connected);
         let mut events = Vec::from_iter(connect.map(|event| found(&node, event)));

@@ -121,7 +121,7 @@ impl Query for ReadTrace {
     async fn answer(self, context: Context) -> Option<TracePart> {
         let traces = context.shared.router.taps().traces();
         let trace = traces.iter().find(|trace| trace.id() == self.id)?;
-        let node = context.shared.cluster().node_name();
+        let node = context.shared.cluster().nodes().node_name();
         let from = self.read.get(&node).copied().unwrap_or(0);
         let mut records = trace.read(from, self.limit.min(LIMIT_MAX), ANSWER_BYTES_MAX);
         for record in &mut records {

@@ -21,7 +21,7 @@ const REASON_WITHIN: Duration = Duration::from_secs(10);
 
 /// Streams the file. After a failure the connection is closed before the body is complete, so that every HTTP client notices.
 pub(crate) async fn backup(State(context): State<Context>) -> Response {
-    let pieces = match context.shared.cluster().backup().await {
+    let pieces = match context.shared.cluster().backups().write().await {
         Ok(pieces) => pieces,
         Err(error) => return refusal(ErrorKind::NoBackup, &error),
     };

@@ -45,7 +45,7 @@ pub(crate) async fn check(
         .backup
         .and_then(|id| u64::from_str_radix(&id, 16).ok());
     let checked = async {
-        let restorer = context.shared.cluster().restorer().await?;
+        let restorer = context.shared.cluster().backups().restorer().await?;
         restorer.check(id.unwrap_or(u64::MAX))?;
         Ok(restorer.is_unfinished())
     };
@@ -54,7 +54,7 @@ pub(crate) async fn check(
 
 pub(crate) async fn undo(State(context): State<Context>) -> Response {
     let undone = async {
-        let restorer = context.shared.cluster().restorer().await?;
+        let restorer = context.shared.cluster().backups().restorer().await?;
         let unfinished = restorer.is_unfinished();
         restorer.undo().await?;
         if unfinished {
@@ -79,7 +79,7 @@ pub(crate) async fn restore(
 ) -> Response {
     let checked = async {
         let (file, contents, needs) = receive(&context, &asked, body.into_data_stream()).await?;
-        let restorer = context.shared.cluster().restorer().await?;
+        let restorer = context.shared.cluster().backups().restorer().await?;
         restorer.check(contents.id)?;
         let over_limits = all_exceeded(&contents, needs, &context).await;
         Ok((file, contents, over_limits, restorer))
@@ -158,7 +158,13 @@ async fn add_patterns(context: &Context, patterns: Vec<String>) -> Result<Vec<St
             refused.push(why);
             continue;
         }
-        match context.shared.cluster().add_device_topic(pattern).await {
+        match context
+            .shared
+            .cluster()
+            .patterns()
+            .add_unused(pattern)
+            .await
+        {
             Ok(_) => {}
             Err(AddPatternError::Conflict(why)) => refused.push(format!("`{text}`: {why}")),
             Err(AddPatternError::Unconfirmed(_)) => return Err(Error::NotServing),
@@ -242,8 +248,8 @@ async fn receive(
 ) -> Result<(File, Contents, RestoreNeeds), Error> {
     let (pieces, mut arrived) = mpsc::channel::<Bytes>(PIECES);
     let shared = Arc::clone(&context.shared);
-    let mut needs = shared.cluster().restore_needs();
-    let mut verifier = shared.cluster().verifier();
+    let mut needs = shared.cluster().backups().restore_needs();
+    let mut verifier = shared.cluster().backups().verifier();
     if asked.without_device_topics {
         verifier.ignore_patterns();
     }
@@ -272,18 +278,25 @@ async fn receive(
 async fn all_exceeded(backup: &Contents, needs: RestoreNeeds, context: &Context) -> Vec<String> {
     let (config, storage) = (
         &context.shared.config,
-        context.shared.cluster().storage_limits(),
+        context.shared.cluster().backups().storage_limits(),
     );
     let mut all = exceeded(backup, config);
     all.extend(exceeded_budget(backup, context));
     all.extend(exceeded_sessions(backup, config, storage));
-    all.extend(context.shared.cluster().lacking_space(needs).await);
+    all.extend(
+        context
+            .shared
+            .cluster()
+            .backups()
+            .lacking_space(needs)
+            .await,
+    );
     all
 }
 
 /// Describes the memory for retained messages, if the backup needs more.
 fn exceeded_budget(backup: &Contents, context: &Context) -> Option<String> {
-    let (name, budget, needed) = context.shared.cluster().lacking_budget(backup)?;
+    let (name, budget, needed) = context.shared.cluster().backups().lacking_budget(backup)?;
     Some(format!(
         "`limits.memory_high_water` of {name} leaves {budget} bytes for retained messages, and the backup needs {needed}"
     ))

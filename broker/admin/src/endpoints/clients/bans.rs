@@ -49,7 +49,11 @@ pub(crate) async fn list(
         after => after.flatten(),
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-    let bans = context.shared.cluster().bans(after.as_ref(), limit + 1);
+    let bans = context
+        .shared
+        .cluster()
+        .bans()
+        .list(after.as_ref(), limit + 1);
     let has_more = bans.len() > limit;
     let items: Vec<_> = bans.into_iter().take(limit).map(shown).collect();
     let last = items.last().filter(|_| has_more);
@@ -74,7 +78,12 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewBan>)
         return obstacle;
     }
     let duration_s = new.duration_s.unwrap_or(0);
-    match shared.cluster().add_ban(&target, reason, duration_s).await {
+    match shared
+        .cluster()
+        .bans()
+        .add(&target, reason, duration_s)
+        .await
+    {
         Ok(Some(ban)) => {
             // A node that does not answer closes its connections without being asked.
             let client = (new.kind == BanKind::Client).then_some(new.value);
@@ -109,7 +118,7 @@ pub(crate) async fn remove(
     if let Some(obstacle) = obstacle(&context.shared, "bans", FeatureLevel::BANS) {
         return obstacle;
     }
-    match context.shared.cluster().remove_ban(&target).await {
+    match context.shared.cluster().bans().remove(&target).await {
         Ok(Some(_)) => StatusCode::NO_CONTENT.into_response(),
         Ok(None) => {
             let detail = format!("there is no ban of {target}: `flotte ctl bans` lists all");

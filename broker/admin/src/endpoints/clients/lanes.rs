@@ -31,19 +31,23 @@ pub(crate) async fn add(State(context): State<Context>, Json(new): Json<NewLanes
         return refusal;
     }
     let cluster = shared.cluster();
-    let lanes = || Some(cluster.queue_route(&filter)?.lanes.count);
+    let lanes = || Some(cluster.shares().queue_route(&filter)?.lanes.count);
     let conflict = |why: &str| problem(StatusCode::CONFLICT, ErrorKind::NoLanes, why);
     let sticky = "the strategy is \"sticky\", and each lane would choose its own member";
     let added = match lanes() {
         None => Added::NoQueue,
         Some(1..) => Added::Present,
-        Some(0) if cluster.possible_lanes() == 0 => {
+        Some(0) if cluster.shares().possible_lanes() == 0 => {
             return conflict("the cluster has only one session group");
         }
         Some(0) if !shared.router.allows_lanes(&filter) => {
             return conflict(&format!("`shared.no_lanes` names this queue, or {sticky}"));
         }
-        Some(0) => match cluster.add_lanes(&filter, cluster.possible_lanes()).await {
+        Some(0) => match cluster
+            .shares()
+            .add_lanes(&filter, cluster.shares().possible_lanes())
+            .await
+        {
             Ok(added) => added,
             Err(refused) => return unconfirmed(refused),
         },

@@ -150,7 +150,7 @@ impl queries::Query for FindClients {
             Candidate::Stored(_) => None,
         });
         stored_queues::complete(&context.shared, readings.collect()).await;
-        let node = context.shared.cluster().node_name();
+        let node = context.shared.cluster().nodes().node_name();
         let clients = found.into_iter().map(|one| match one {
             Candidate::Here(reading) => reading.client(&context.shared, &node),
             Candidate::Stored(client) => *client,
@@ -171,6 +171,7 @@ impl FindClients {
             let stored = || {
                 shared
                     .cluster()
+                    .queues()
                     .read_stored(id, offline)?
                     .map(Box::new)
                     .map(Candidate::Stored)
@@ -189,7 +190,7 @@ impl FindClients {
         });
         let needs_connection = self.address.is_some() || self.version.is_some();
         if self.state == Some(ClientState::Offline) && !needs_connection && !self.skips_stored {
-            shared.cluster().visit_offline(from, |stored| {
+            shared.cluster().queues().visit_offline(from, |stored| {
                 let read = || {
                     self.read_stored(stored)
                         .map(Box::new)

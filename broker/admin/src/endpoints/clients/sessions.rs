@@ -115,7 +115,7 @@ pub(crate) async fn purge(
         return unknown(&id, &[]);
     }
     let was_closed = !query.away && closed(shared, &client).await;
-    let purged = shared.cluster().purge(client, query.away);
+    let purged = shared.cluster().clients().purge(client, query.away);
     match tokio::time::timeout(shared.barrier_max(), purged).await {
         Ok(Ok(found)) if found || was_closed => StatusCode::NO_CONTENT.into_response(),
         Ok(Ok(_)) if query.away => {
@@ -239,7 +239,7 @@ impl Names {
         let nodes = shared.cluster().status().nodes.into_iter();
         Self {
             nodes: nodes.map(|node| (node.id.0, node.name)).collect(),
-            replicas: shared.cluster().replicas(),
+            replicas: shared.cluster().nodes().replicas(),
         }
     }
 

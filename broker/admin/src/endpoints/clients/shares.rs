@@ -88,7 +88,7 @@ impl queries::Query for FindShares {
 impl FindShares {
     fn find(&self, shared: &Shared) -> Part<Share> {
         let mut queues: BTreeMap<String, Share> = BTreeMap::new();
-        for (group, queue, age_ms) in shared.cluster().share_queues() {
+        for (group, queue, age_ms) in shared.cluster().shares().all() {
             // A lane outlives its queue by a moment.
             if queue.connected + queue.away > 0 {
                 let known = queues.entry(queue.share.clone()).or_default();
@@ -104,10 +104,13 @@ impl FindShares {
         for filter in filters.filter(|filter| *filter >= self.window.from) {
             first.insert(filter.clone(), filter);
         }
-        let ((filters, end), node) = (first.finish(), shared.cluster().node_name());
+        let ((filters, end), node) = (first.finish(), shared.cluster().nodes().node_name());
         let shares = filters.into_iter().map(|filter| {
             let mut queue = queues.remove(&filter).unwrap_or_default();
-            let absent = shared.cluster().absent_members(&filter, MEMBERS_MAX);
+            let absent = shared
+                .cluster()
+                .queues()
+                .absent_members(&filter, MEMBERS_MAX);
             queue
                 .members
                 .extend(absent.into_iter().map(|client_id| Member {

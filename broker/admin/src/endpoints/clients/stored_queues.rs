@@ -63,7 +63,9 @@ impl Query for StoredQueues {
         let read = move || {
             let cluster = context.shared.cluster();
             let queues = self.0.iter().take(Self::CLIENTS_MAX).map(|id| {
-                cluster.read_stored(id, |one| Some((one.overflowed(), one.queue()?.messages)))?
+                cluster
+                    .queues()
+                    .read_stored(id, |one| Some((one.overflowed(), one.queue()?.messages)))?
             });
             queues.collect()
         };

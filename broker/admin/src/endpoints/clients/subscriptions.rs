@@ -169,7 +169,7 @@ impl<'a> Search<'a> {
                 .topic
                 .as_deref()
                 .and_then(|topic| topic.try_into().ok()),
-            node: shared.cluster().node_name(),
+            node: shared.cluster().nodes().node_name(),
             first: First::new(&query.window),
         }
     }
@@ -191,6 +191,7 @@ impl<'a> Search<'a> {
         if !query.skips_stored {
             shared
                 .cluster()
+                .queues()
                 .visit_offline(from, |stored| self.add_stored(stored));
         }
         self.add_sinks();
@@ -243,7 +244,7 @@ impl<'a> Search<'a> {
         else {
             return;
         };
-        for sink in self.shared.cluster().sinks() {
+        for sink in self.shared.cluster().sinks().all() {
             let (name, options) = (
                 &sink.record.name,
                 SubscribeOptions::with_qos(QoS::AtLeastOnce),

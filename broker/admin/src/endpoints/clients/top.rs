@@ -139,7 +139,7 @@ impl Rank {
             ranked.truncate(limit);
         }
         erased::sort_by_key(&mut ranked, |(rank, _)| *rank);
-        let node = shared.cluster().node_name();
+        let node = shared.cluster().nodes().node_name();
         let (items, is_cut) = fitting(ranked.into_iter().map(|((score, _), reading)| {
             let (client, rates) = (
                 reading.client(shared, &node),

@@ -30,10 +30,10 @@ pub(super) fn rank(
     let (mut first, mut floor) = (Vec::new(), (0, 0));
     // Lanes compete only with each other, because their sum over all nodes decides.
     let mut lanes = Vec::new();
-    let groups = cluster.group_copies().into_iter();
+    let groups = cluster.queues().group_copies().into_iter();
     for led in groups.filter(|one| one.is_led && one.copies.queued() + one.copies.overflowed() > 0)
     {
-        cluster.visit_backlogs(led.group, &mut |queue| {
+        cluster.queues().visit_backlogs(led.group, &mut |queue| {
             if queue.is_connected && !queue.is_shared {
                 return;
             }

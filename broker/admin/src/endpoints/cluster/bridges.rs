@@ -91,7 +91,7 @@ fn describe(shared: &Shared, config: &Config, status: &BridgeStatus) -> Bridge {
     Bridge {
         name: status.name.clone(),
         state: line.state,
-        node: is_held.then(|| shared.cluster().node_name()),
+        node: is_held.then(|| shared.cluster().nodes().node_name()),
         since: is_held.then(|| rfc3339(line.since_ms)),
         address: address.unwrap_or_else(configured),
         version: version.map(|version| version.to_string()),
@@ -112,6 +112,7 @@ fn describe(shared: &Shared, config: &Config, status: &BridgeStatus) -> Bridge {
 fn queue_of(shared: &Shared, config: &Config) -> Option<BridgeQueue> {
     let read = shared
         .cluster()
+        .queues()
         .read_stored(&queue_id(config.name()), |client| {
             let queue = client.queue()?;
             let lag_ms = client.now_ms().saturating_sub(queue.oldest_ms);

@@ -196,7 +196,7 @@ impl queries::Query for Examine {
 fn limits(context: &Context, status: &Status) -> impl Iterator<Item = Judgement> {
     let capacity = flotte_config::Capacity {
         memory_bytes: flotte_config::memory::total(),
-        backlog_disk_bytes: Some(context.shared.cluster().backlog_budget().disk_max),
+        backlog_disk_bytes: Some(context.shared.cluster().queues().backlog_budget().disk_max),
         volume_bytes: Some(status.disk.total).filter(|total| *total > 0),
     };
     let warnings = context.reloader.limit_warnings(capacity).into_iter();

@@ -19,14 +19,17 @@ use crate::problem::{ErrorKind, problem};
 /// 202: the member will leave once its replicas have moved. 200: it was removed by force, or it stays.
 pub(crate) async fn leave(State(context): State<Context>, Json(asked): Json<Leave>) -> Response {
     let cluster = context.shared.cluster().clone();
-    let name = asked.node.clone().unwrap_or_else(|| cluster.node_name());
+    let name = asked
+        .node
+        .clone()
+        .unwrap_or_else(|| cluster.nodes().node_name());
     info!(%name, force = asked.force, stay = asked.stay, "asked to leave");
     // Spawn a task, so that the operation continues if the caller disconnects.
     let (force, stay) = (asked.force, asked.stay);
     let result = erased::spawn(async move {
         match stay {
-            true => cluster.membership().stay(&name).await,
-            false => cluster.membership().leave(&name, force).await,
+            true => cluster.nodes().membership().stay(&name).await,
+            false => cluster.nodes().membership().leave(&name, force).await,
         }
     });
     match result.await {
@@ -69,7 +72,7 @@ pub(crate) async fn reshape(
     };
     let (voters, replication_factor) = (asked.voters, asked.replication_factor);
     info!(voters, replication_factor, "asked to reshape the cluster");
-    let membership = context.shared.cluster().membership();
+    let membership = context.shared.cluster().nodes().membership();
     let result = membership.reshape(voters, replication_factor).await;
     let (status, kind, error) = match result {
         Ok(()) => return (StatusCode::ACCEPTED, shape(State(context)).await).into_response(),
@@ -95,7 +98,7 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
         );
     }
     let cluster = context.shared.cluster();
-    let plan = match cluster.membership().plan_join(&asked.address).await {
+    let plan = match cluster.nodes().membership().plan_join(&asked.address).await {
         Ok(plan) => plan,
         Err(error) => return not_joined(&error),
     };
@@ -106,10 +109,12 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
     let away = cluster.led_sessions().into_iter().map(|led| led.sums.away);
     let sessions = connected + usize::try_from(away.sum::<u64>()).unwrap_or(usize::MAX);
     let retained = plan.retained;
-    let users = cluster.read_users(|users| users.user_count() + users.role_count());
+    let users = cluster
+        .users()
+        .read(|users| users.user_count() + users.role_count());
     let objects = [
         (users, "users or roles"),
-        (cluster.sinks().len(), "sinks with their queues"),
+        (cluster.sinks().all().len(), "sinks with their queues"),
     ]
     .into_iter()
     .filter(|(count, _)| *count > 0);
@@ -121,7 +126,7 @@ pub(crate) async fn join(State(context): State<Context>, Json(asked): Json<Join>
         );
         return problem(StatusCode::CONFLICT, ErrorKind::Refused, &detail);
     }
-    if let Err(error) = cluster.membership().mark_join(&plan) {
+    if let Err(error) = cluster.nodes().membership().mark_join(&plan) {
         return not_joined(&error);
     }
     info!(address = %asked.address, retained, sessions, "asked to join another cluster");

@@ -122,7 +122,7 @@ impl queries::Query for Listeners {
 
     async fn answer(self, context: Context) -> Vec<Listener> {
         let all = context.shared.listeners.0.iter().map(|info| Listener {
-            node: context.shared.cluster().node_name(),
+            node: context.shared.cluster().nodes().node_name(),
             name: info.config.name.to_string(),
             protocol: info.config.protocol.as_str().into(),
             address: info.address.to_string(),
@@ -147,7 +147,7 @@ impl queries::Query for Certificates {
         let all = all.map(|(used_by, certificate)| {
             let end_ms = epoch_ms(certificate.not_after);
             Certificate {
-                node: context.shared.cluster().node_name(),
+                node: context.shared.cluster().nodes().node_name(),
                 used_by,
                 subject: certificate.subject,
                 not_after: rfc3339(end_ms),

@@ -143,7 +143,7 @@ async fn undo_drain(context: &Context, limit: Duration) -> Outcome {
     // A node whose leave was cancelled accepts clients again by itself, so keep waiting in that case.
     let leaves = || {
         departures.reason() == Some(ReasonCode::ServerMoved)
-            && context.shared.cluster().membership().is_leaving()
+            && context.shared.cluster().nodes().membership().is_leaving()
     };
     while departures.reason().is_some() && !leaves() && begin.elapsed() < limit {
         tokio::time::sleep(UNDO_POLL).await;
@@ -197,7 +197,10 @@ impl queries::Query for Relayed {
             outcome.status,
         );
         if let Some((_, detail)) = &mut outcome.problem {
-            *detail = format!("at node {}: {detail}", context.shared.cluster().node_name());
+            *detail = format!(
+                "at node {}: {detail}",
+                context.shared.cluster().nodes().node_name()
+            );
         }
         outcome
     }

@@ -22,7 +22,7 @@ pub(crate) async fn recover(
         true => Others::GivenUp,
         false => Others::Respected,
     };
-    let plan = match cluster.membership().plan_recovery(others).await {
+    let plan = match cluster.nodes().membership().plan_recovery(others).await {
         Ok(plan) => plan,
         Err(error) => return failed(&error),
     };
@@ -51,7 +51,7 @@ pub(crate) async fn recover(
     if controls.stop.is_cancelled() {
         return refused("this node is stopping");
     }
-    match cluster.membership().order_recovery(&plan) {
+    match cluster.nodes().membership().order_recovery(&plan) {
         Ok(aside) => answer.old_data = answer.keeps_old_data.then_some(aside),
         Err(error) => return failed(&error),
     }

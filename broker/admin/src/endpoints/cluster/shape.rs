@@ -15,7 +15,7 @@ use crate::queries::{self, Query};
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) async fn shape(State(context): State<Context>) -> Json<Shape> {
-    let shape = context.shared.cluster().membership().shape();
+    let shape = context.shared.cluster().nodes().membership().shape();
     let mut copying = BTreeMap::new();
     if shape.groups.iter().any(|one| one.moves_from.is_some()) {
         let answers = queries::ask_all_within(&context.shared, &FindCopying {}, ANSWER_MAX).await;
@@ -47,7 +47,13 @@ impl Query for FindCopying {
     type Answer = Vec<(u32, Copying)>;
 
     async fn answer(self, context: Context) -> Self::Answer {
-        let led = context.shared.cluster().membership().copying().into_iter();
+        let led = context
+            .shared
+            .cluster()
+            .nodes()
+            .membership()
+            .copying()
+            .into_iter();
         led.map(|one| {
             let (bytes, left_bytes) = (one.bytes, one.left_bytes);
             (one.id.0, Copying { bytes, left_bytes })

@@ -122,7 +122,7 @@ pub(crate) fn of_operation(context: &Context, status: &Status) -> Vec<Problem> {
     problems.extend(super::bridges::problems(shared));
     problems.extend(crate::endpoints::sinks::state::problems(context));
     problems.extend(shared.router.tracer().outage().map(of(Kind::TracingDown)));
-    if shared.cluster().is_restoring() {
+    if shared.cluster().backups().is_restoring() {
         problems.push(Kind::RestoreUnfinished.says(backup::Error::Unfinished.to_string()));
     }
     if shared.admission.is_short_of_memory() {

@@ -22,7 +22,7 @@ pub(crate) async fn list(State(context): State<Context>) -> Response {
 
 pub(crate) async fn suggest(State(context): State<Context>) -> Response {
     let cluster = context.shared.cluster().clone();
-    let patterns = erased::spawn_blocking(move || cluster.suggest_device_topics()).await;
+    let patterns = erased::spawn_blocking(move || cluster.patterns().suggest()).await;
     let allowed = patterns
         .into_iter()
         .flatten()
@@ -79,7 +79,7 @@ async fn add_or_move(
         state: PatternState::Active,
         left: 0,
     };
-    match cluster.add_device_topic(pattern.clone()).await {
+    match cluster.patterns().add_unused(pattern.clone()).await {
         Ok(true) => {
             info!(pattern = active.pattern, "added a pattern of device topics");
             Ok((StatusCode::CREATED, active))
@@ -89,7 +89,7 @@ async fn add_or_move(
         Err(AddPatternError::Conflict(_))
             if cluster.feature_level() >= FeatureLevel::PATTERN_MOVES =>
         {
-            cluster.move_to_device_topic(&pattern).await?;
+            cluster.patterns().add_over_retained(&pattern).await?;
             let item = states(cluster)
                 .await
                 .into_iter()
@@ -102,7 +102,7 @@ async fn add_or_move(
 
 async fn states(cluster: &Cluster) -> Vec<DeviceTopic> {
     let cluster = cluster.clone();
-    let states = erased::spawn_blocking(move || cluster.pattern_states()).await;
+    let states = erased::spawn_blocking(move || cluster.patterns().states()).await;
     let items = states.into_iter().flatten().map(|one| DeviceTopic {
         pattern: one.pattern.to_string(),
         state: one

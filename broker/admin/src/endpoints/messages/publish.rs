@@ -125,7 +125,7 @@ async fn send(
     let cluster = shared.cluster().clone();
     let start = cluster.me().filter(|_| cluster.lease().held());
     let start = start.ok_or(Failure::NotServing)?;
-    if cluster.is_owner_silent(&message.topic) {
+    if cluster.retained().is_owner_silent(&message.topic) {
         return Err(Failure::OwnerSilent);
     }
     let permit = pending.try_acquire_owned().ok();
@@ -140,7 +140,7 @@ async fn send(
         let topic = message.topic.clone();
         let mut enqueued = std::pin::pin!(enqueue(&shared, message));
         // Further messages for a silent group are refused, so this one need not keep those for other topics out.
-        while !shared.cluster().is_owner_silent(&topic) {
+        while !shared.cluster().retained().is_owner_silent(&topic) {
             if let Ok(result) = timeout(limit, &mut enqueued).await {
                 return result;
             }
@@ -172,7 +172,9 @@ async fn enqueue(shared: &Shared, mut message: Outgoing) -> Result<bool, Failure
         stored.map_err(|_| Failure::Interrupted)?;
     }
     if message.retain {
-        message.routing = cluster.begin_routing(&message.publisher, message.qos);
+        message.routing = cluster
+            .order()
+            .begin_routing(&message.publisher, message.qos);
         let (index, stored) = retain(shared, &message).await?;
         message.handle_retained(index, stored);
     }
@@ -210,7 +212,10 @@ async fn check_disks(shared: &Shared, message: &mut Outgoing) -> Result<(), Fail
         .matched(&message.topic, &message.publisher)
         .disk_verdict(message, |group| cluster.is_full_for(group));
     if let DiskVerdict::OwnerFull(group) = budget {
-        message.skips_owner = cluster.lacks_subscribers(group, &message.topic).await;
+        message.skips_owner = cluster
+            .retained()
+            .lacks_subscribers(group, &message.topic)
+            .await;
     }
     if budget == DiskVerdict::Enough || message.skips_owner {
         return Ok(());
@@ -225,7 +230,7 @@ async fn check_disks(shared: &Shared, message: &mut Outgoing) -> Result<(), Fail
 /// Commits a retained message, and returns its index and result.
 async fn retain(shared: &Shared, message: &Outgoing) -> Result<(u64, RetainResult), Failure> {
     let command = retain_command(message, RetainRefusal::Reported);
-    match shared.cluster().retain(command, None).await {
+    match shared.cluster().retained().retain(command, None).await {
         Ok((_, RetainResult::Quota)) => {
             counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             Err(Failure::NoCapacity(

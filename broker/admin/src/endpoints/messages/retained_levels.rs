@@ -34,8 +34,12 @@ pub(crate) async fn catch_up_meta(shared: &Shared) {
 /// Does the same for all groups that may hold messages for a filter.
 pub(super) async fn catch_up(shared: &Shared, filter: &TopicFilter) -> RetainedBounds {
     catch_up_meta(shared).await;
-    let mut bounds = shared.cluster().retained_bounds(filter);
-    let _ = timeout(CATCH_UP_MAX, shared.cluster().fix_bounds(&mut bounds)).await;
+    let mut bounds = shared.cluster().retained().bounds(filter);
+    let _ = timeout(
+        CATCH_UP_MAX,
+        shared.cluster().retained().fix_bounds(&mut bounds),
+    )
+    .await;
     bounds
 }
 
@@ -88,7 +92,7 @@ pub(crate) async fn levels(
         start,
         limit: limit as u32,
     };
-    let page = match answered(context.shared.cluster().retained_branches(asked, &bounds)).await {
+    let page = match answered(context.shared.cluster().retained().branches(asked, &bounds)).await {
         Ok(Ok(page)) => page,
         Ok(Err(error)) => {
             return problem(

@@ -103,7 +103,9 @@ pub(crate) async fn retained(
     };
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let bounds = catch_up(shared, &filter).await;
-    let page = cluster.read_retained(&filter, &bounds, query.cursor.as_deref(), limit);
+    let page = cluster
+        .retained()
+        .read(&filter, &bounds, query.cursor.as_deref(), limit);
     let page = match answered(page).await {
         Ok(page) => page,
         Err(problem) => return problem,
@@ -122,7 +124,7 @@ async fn one(shared: &Shared, topic: &str) -> Result<Found, Response> {
     let filter = TopicName::try_from(topic).and_then(|_| TopicFilter::try_from(topic));
     let filter = filter.map_err(|error| no_topic(&error))?;
     let bounds = catch_up(shared, &filter).await;
-    let mut page = answered(shared.cluster().read_retained(&filter, &bounds, None, 1)).await?;
+    let mut page = answered(shared.cluster().retained().read(&filter, &bounds, None, 1)).await?;
     page.found.pop().ok_or_else(|| nothing(topic))
 }
 
@@ -155,7 +157,7 @@ fn shown(cluster: &Cluster, found: &Found, detail: Detail) -> flotte_api::retain
         qos: stored.qos(),
         bytes: stored.payload().len() as u64,
         publisher: text(stored.publisher()),
-        stored_at: rfc3339(cluster.retained_at_ms(stored)),
+        stored_at: rfc3339(cluster.retained().date_ms(stored)),
         expires_at: left_ms.map(|left| rfc3339(wall_ms().saturating_add(left))),
         payload_base64: (detail == Detail::Whole).then(|| STANDARD.encode(stored.payload())),
         preview_base64: (detail == Detail::Preview).then(|| STANDARD.encode(preview)),
@@ -188,7 +190,10 @@ pub(crate) async fn delete(
         }),
         ..Retain::default()
     };
-    let deleted = tokio::time::timeout(cluster.barrier_max(), cluster.retain(command, None));
+    let deleted = tokio::time::timeout(
+        cluster.barrier_max(),
+        cluster.retained().retain(command, None),
+    );
     let Ok(deleted) = deleted.await else {
         let detail = "the cluster did not answer in time, and may still delete the message: see `flotte ctl status`";
         return problem(StatusCode::GATEWAY_TIMEOUT, ErrorKind::NotConfirmed, detail);

@@ -20,7 +20,7 @@ const LEFT_MAX_S: u64 = 86_400;
 pub(crate) fn record(shared: &Shared) {
     sessions(shared);
     crate::endpoints::cluster::bridges::record(shared);
-    let usage = shared.cluster().usage();
+    let usage = shared.cluster().nodes().usage();
     gauge!("flotte_kept_sessions").set(usage.sessions as f64);
     gauge!("flotte_kept_wills_bytes").set(usage.bytes as f64);
     let clients = shared.connections.load(Ordering::Relaxed);
@@ -94,16 +94,18 @@ pub(crate) fn record(shared: &Shared) {
 
 fn access(shared: &Shared) {
     let cluster = shared.cluster();
-    gauge!("flotte_bans").set(cluster.ban_count() as f64);
-    let (count, memory) = cluster.read_users(|users| (users.user_count(), users.memory()));
+    gauge!("flotte_bans").set(cluster.bans().count() as f64);
+    let (count, memory) = cluster
+        .users()
+        .read(|users| (users.user_count(), users.memory()));
     gauge!("flotte_users").set(count as f64);
     gauge!("flotte_users_memory_bytes").set(memory as f64);
-    gauge!("flotte_users_memory_limit_bytes").set(cluster.users_memory_max() as f64);
+    gauge!("flotte_users_memory_limit_bytes").set(cluster.users().memory_max() as f64);
 }
 
 /// Sets the budget for backlogs, and the time until a queue is full.
 pub(crate) fn backlogs(context: &Context) {
-    let budget = context.shared.cluster().backlog_budget();
+    let budget = context.shared.cluster().queues().backlog_budget();
     gauge!("flotte_backlog_memory_bytes").set(budget.memory_bytes as f64);
     gauge!("flotte_backlog_memory_max_bytes").set(budget.memory_max as f64);
     gauge!("flotte_backlog_disk_bytes").set(budget.disk_bytes as f64);
@@ -120,7 +122,7 @@ pub(crate) fn backlogs(context: &Context) {
     gauge!("flotte_backlog_seconds_left").set(left_s as f64);
     let (mut age_ms, mut expiry_ms) = (0, LEFT_MAX_S * 1_000);
     for (group, ages) in &findings.ages {
-        let now_ms = context.shared.cluster().state_time_ms(*group);
+        let now_ms = context.shared.cluster().queues().state_time_ms(*group);
         age_ms = age_ms.max(now_ms.saturating_sub(ages.oldest_ms.unwrap_or(now_ms)));
         expiry_ms = expiry_ms.min(
             ages.warned_due_ms()
@@ -139,7 +141,7 @@ pub(crate) fn backlogs(context: &Context) {
 pub(crate) fn share_queues(shared: &Shared) -> ShareLags {
     let (status, mut lags) = (shared.cluster().status(), ShareLags::default());
     let (mut messages, mut oldest_ms) = (0, 0);
-    for (group, queue, age_ms) in shared.cluster().share_queues() {
+    for (group, queue, age_ms) in shared.cluster().shares().all() {
         let mut groups = status.groups.iter();
         if groups.any(|known| known.id == group && known.role == Role::Leader) {
             lags.add(&queue.share, queue.messages, age_ms);

@@ -43,7 +43,7 @@ pub(crate) async fn set(
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
     let name = name_of(&asked).map_err(invalid)?;
     for _ in 0..ATTEMPTS_MAX {
-        let known = shared.cluster().sink(name);
+        let known = shared.cluster().sinks().get(name);
         // The change names the version that it replaces, so this still holds when it is applied.
         let version = known.as_ref().map(|known| known.record.version);
         if let Some(expected) = precondition
@@ -55,7 +55,7 @@ pub(crate) async fn set(
         let (sink, plan) = checked(shared, known.as_deref(), &asked).await?;
         if commit(shared, name, Change::Set(sink.record.clone()), None).await? == Outcome::Done {
             // Another change may have followed already. Its tag does not belong to this answer.
-            let stored = shared.cluster().sink(name).filter(|stored| {
+            let stored = shared.cluster().sinks().get(name).filter(|stored| {
                 has_tags(shared)
                     && sink.record
                         == SinkRecord {
@@ -92,7 +92,8 @@ pub(crate) async fn check(
     let known = context
         .shared
         .cluster()
-        .sink(name_of(&asked).map_err(invalid)?);
+        .sinks()
+        .get(name_of(&asked).map_err(invalid)?);
     let (_, plan) = checked(&context.shared, known.as_deref(), &asked).await?;
     Ok((Extension(Summary(summary_of(&asked))), Json(&plan.settings)).into_response())
 }
@@ -104,7 +105,7 @@ pub(crate) async fn remove(
 ) -> Result<StatusCode, Response> {
     let shared = &context.shared;
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
-    let known = shared.cluster().sink(&name);
+    let known = shared.cluster().sinks().get(&name);
     if commit(
         shared,
         &name,
@@ -245,7 +246,8 @@ async fn commit(
     Err(
         match shared
             .cluster()
-            .change_sink(change, precondition)
+            .sinks()
+            .change(change, precondition)
             .await
             .map_err(unconfirmed)?
         {
@@ -274,7 +276,7 @@ async fn for_each_lane(
     let changes = Vec::from_iter(
         sink.lanes()
             .iter()
-            .flat_map(|id| shared.cluster().sink_lane(id))
+            .flat_map(|id| shared.cluster().sinks().lane(id))
             .map(|lane| change(&lane)),
     );
     let _ = tokio::time::timeout(LANES_WITHIN, join_all(changes)).await;

@@ -109,7 +109,8 @@ async fn advance(shared: &Shared, sink: &Sink, command: AdvanceLane) -> Result<(
     obstacle(shared, "sinks", FeatureLevel::SINKS).map_or(Ok(()), Err)?;
     let lane = shared
         .cluster()
-        .sink_lane(sink.dead_lane())
+        .sinks()
+        .lane(sink.dead_lane())
         .map_err(unconfirmed)?;
     let committed = tokio::time::timeout(shared.barrier_max(), lane.advance(command)).await;
     committed
@@ -132,7 +133,8 @@ impl queries::Query for FindDead {
     async fn answer(self, context: Context) -> Self::Answer {
         let cluster = context.shared.cluster();
         let lane = cluster
-            .sink_lane(cluster.sink(&self.name)?.dead_lane())
+            .sinks()
+            .lane(cluster.sinks().get(&self.name)?.dead_lane())
             .ok()
             .filter(|lane| lane.is_led())?;
         let read = move || {
@@ -170,7 +172,7 @@ impl queries::Query for Skip {
     type Answer = Vec<String>;
 
     async fn answer(self, context: Context) -> Self::Answer {
-        let sink = context.shared.cluster().sink(&self.name);
+        let sink = context.shared.cluster().sinks().get(&self.name);
         sink.map_or(Vec::new(), |sink| {
             context.sink_outages.skip(&sink, self.run)
         })

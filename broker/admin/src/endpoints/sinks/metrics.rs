@@ -11,12 +11,12 @@ use crate::context::Context;
 pub(crate) fn render(context: &Context, text: &mut String) {
     let cluster = context.shared.cluster();
     let (mut states, mut lanes, mut dead) = (Vec::new(), Vec::new(), Vec::new());
-    for sink in cluster.sinks() {
+    for sink in cluster.sinks().all() {
         let label = format!("sink=\"{}\"", sink.record.name);
         let led = sink
             .lanes()
             .iter()
-            .flat_map(|id| cluster.sink_lane(id))
+            .flat_map(|id| cluster.sinks().lane(id))
             .filter(|lane| lane.is_led());
         for lane in led {
             let Some((id, view)) = LaneId::parse(&lane.id).zip(lane.view()) else {

@@ -36,7 +36,7 @@ pub(crate) async fn list(
     Query(query): Query<PageQuery>,
 ) -> Json<Page<api::Sink>> {
     let (mut sinks, limit) = (
-        context.shared.cluster().sinks(),
+        context.shared.cluster().sinks().all(),
         query.limit.unwrap_or(SINKS_MAX).max(1),
     );
     sinks.retain(|sink| Some(&sink.record.name) > query.cursor.as_ref());
@@ -100,7 +100,8 @@ impl queries::Query for CheckFiles {
         let sink = context
             .shared
             .cluster()
-            .sink(&self.name)
+            .sinks()
+            .get(&self.name)
             .ok_or("it does not know the sink")?;
         plan_of(&context.shared, settings_of(&sink)?)?
             .check_files()
@@ -118,7 +119,8 @@ pub(super) fn is_local(text: &str) -> bool {
 fn find(shared: &Shared, name: &str) -> Result<Arc<Sink>, Response> {
     shared
         .cluster()
-        .sink(name)
+        .sinks()
+        .get(name)
         .ok_or_else(|| unknown(Object::Sink, name))
 }
 

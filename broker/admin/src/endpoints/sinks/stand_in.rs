@@ -33,7 +33,11 @@ impl Query for StandIn {
         let Self { name, mut lanes } = self;
         let has_files = CheckFiles { name }.answer(context.clone()).await.is_ok();
         lanes.retain(|id| {
-            let lane = context.shared.cluster().sink_lane(&Bytes::from(id.clone()));
+            let lane = context
+                .shared
+                .cluster()
+                .sinks()
+                .lane(&Bytes::from(id.clone()));
             has_files && lane.is_ok_and(|lane| lane.is_readable())
         });
         for id in &lanes {
@@ -50,7 +54,7 @@ pub async fn find_stand_ins(context: Context) {
         for _ in 0..TICKS_BETWEEN {
             tick.tick().await;
         }
-        let sinks = context.shared.cluster().sinks();
+        let sinks = context.shared.cluster().sinks().all();
         join_all(sinks.iter().map(|sink| hand_over(&context, sink))).await;
     }
 }
@@ -61,7 +65,7 @@ async fn hand_over(context: &Context, sink: &Sink) {
         context.shared.cluster(),
         context.sink_outages.lacking_files(sink),
     );
-    lanes.retain(|id| cluster.sink_lane(id).is_ok_and(|lane| lane.is_led()));
+    lanes.retain(|id| cluster.sinks().lane(id).is_ok_and(|lane| lane.is_led()));
     if lanes.is_empty() {
         return;
     }

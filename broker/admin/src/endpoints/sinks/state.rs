@@ -37,11 +37,11 @@ impl queries::Query for FindLanes {
 
     async fn answer(self, context: Context) -> Self::Answer {
         let cluster = context.shared.cluster();
-        let Some(sink) = cluster.sink(&self.name) else {
+        let Some(sink) = cluster.sinks().get(&self.name) else {
             return Default::default();
         };
         let lanes = sink.lanes().iter().map(|id| {
-            let lane = cluster.sink_lane(id).ok()?;
+            let lane = cluster.sinks().lane(id).ok()?;
             let view = lane.view()?;
             let queue = SinkQueue {
                 messages: view.end - view.first,
@@ -65,7 +65,7 @@ pub(super) fn error_of(context: &Context, sink: &Sink) -> Option<String> {
     context.sink_outages.error_of(sink).or_else(|| {
         let cluster = context.shared.cluster();
         let lost = cluster.status().without_quorum;
-        let mut lanes = sink.lanes().iter().flat_map(|id| cluster.sink_lane(id));
+        let mut lanes = sink.lanes().iter().flat_map(|id| cluster.sinks().lane(id));
         let lane = lanes.find(|lane| lost.contains(&lane.group))?;
         Some(format!(
             "the session group {} of a lane has no majority: see `flotte ctl groups`",
@@ -136,7 +136,7 @@ pub(super) async fn describe(shared: &Shared, sink: &Sink) -> api::Sink {
 /// The problems of all sinks, as far as this node's replicas and connections show them.
 pub(crate) fn problems(context: &Context) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for sink in context.shared.cluster().sinks() {
+    for sink in context.shared.cluster().sinks().all() {
         problems.extend(outage(context, &sink).or_else(|| delay(&context.shared, &sink)));
         problems.extend(dead_letters(&context.shared, &sink));
     }
@@ -148,12 +148,12 @@ pub(crate) fn problems(context: &Context) -> Vec<Problem> {
 pub(crate) async fn report_queues(shared: &Shared) {
     let cluster = shared.cluster();
     let mut found = Vec::new();
-    for sink in cluster.sinks() {
-        let leads = |id| cluster.sink_lane(id).is_ok_and(|lane| lane.is_led());
+    for sink in cluster.sinks().all() {
+        let leads = |id| cluster.sinks().lane(id).is_ok_and(|lane| lane.is_led());
         found.extend(delay(shared, &sink).filter(|_| sink.lanes().iter().any(leads)));
         found.extend(dead_letters(shared, &sink).filter(|_| leads(sink.dead_lane())));
     }
-    if !found.is_empty() && cluster.has_more_nodes_than_replicas() {
+    if !found.is_empty() && cluster.shares().has_more_nodes_than_replicas() {
         let report = QueueReport(found.into_iter().map(Into::into).collect());
         queries::ask_all_within(shared, &report, ANSWER_WITHIN).await;
     }
@@ -190,7 +190,7 @@ fn outage(context: &Context, sink: &Sink) -> Option<Problem> {
 fn delay(shared: &Shared, sink: &Sink) -> Option<Problem> {
     let name = &sink.record.name;
     let lanes = sink.lanes().iter().filter(|id| *id != sink.dead_lane());
-    let mut views = lanes.filter_map(|id| shared.cluster().sink_lane(id).ok()?.view());
+    let mut views = lanes.filter_map(|id| shared.cluster().sinks().lane(id).ok()?.view());
     let text = format!(
         "the sink {name} is more than five minutes behind: check its target, and see `flotte ctl sinks`"
     );
@@ -199,7 +199,12 @@ fn delay(shared: &Shared, sink: &Sink) -> Option<Problem> {
 }
 
 fn dead_letters(shared: &Shared, sink: &Sink) -> Option<Problem> {
-    let view = shared.cluster().sink_lane(sink.dead_lane()).ok()?.view()?;
+    let view = shared
+        .cluster()
+        .sinks()
+        .lane(sink.dead_lane())
+        .ok()?
+        .view()?;
     let (name, count) = (&sink.record.name, view.end - view.first);
     let text = format!(
         "the sink {name} has dead letters ({count}), which have not reached its target: read them with `flotte ctl sinks dead {name}`, \

@@ -13,7 +13,7 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
     let name = LaneId::parse(client.as_bytes())
         .map(|lane| lane.sink)
         .or(client.strip_prefix(PREFIX))?;
-    let sink = shared.cluster().sink(name)?;
+    let sink = shared.cluster().sinks().get(name)?;
     let (now, filter) = (describe(shared, &sink).await, sink.filter_of(topic));
     let subscription = match filter.map(|filter| filter.as_str()) {
         Some(filter) if sink.record.qos0 => {

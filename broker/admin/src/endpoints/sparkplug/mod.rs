@@ -44,7 +44,7 @@ fn answer(shared: &Shared, query: &SparkplugQuery) -> Response {
     let cluster = shared.cluster();
     let mut page = page(shared, group.unwrap_or("+"), cursor.flatten(), limit);
     if !shared.config.sparkplug.aware {
-        let node = cluster.node_name();
+        let node = cluster.nodes().node_name();
         let why = format!("{node} stores no births and deaths, because `sparkplug.aware` is off");
         page.missing.push(why);
     }

@@ -174,5 +174,5 @@ fn born(
 }
 
 fn time_of(cluster: &Cluster, stored: &Retained) -> String {
-    crate::time::rfc3339(cluster.retained_at_ms(stored))
+    crate::time::rfc3339(cluster.retained().date_ms(stored))
 }

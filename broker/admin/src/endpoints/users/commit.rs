@@ -85,7 +85,8 @@ pub(super) async fn commit(
     };
     let reply = shared
         .cluster()
-        .change_users(change, precondition.clone())
+        .users()
+        .change(change, precondition.clone())
         .await
         .map_err(unconfirmed)?;
     // A repeat changes nothing, but waits too: the first attempt may not be enforced yet.
@@ -118,7 +119,7 @@ pub(super) async fn commit(
             let detail = format!(
                 "the cluster keeps at most {} roles, and {} bytes of users and roles: remove some, or give its smallest node more memory",
                 check::ROLES_MAX,
-                shared.cluster().users_memory_max()
+                shared.cluster().users().memory_max()
             );
             problem(
                 StatusCode::INSUFFICIENT_STORAGE,

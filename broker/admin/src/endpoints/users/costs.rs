@@ -49,7 +49,7 @@ pub(crate) async fn costs(
 
 async fn foresee(shared: &Shared, asked: AccessChange) -> Result<Json<AccessCosts>, Response> {
     let change = change_of(&asked).map_err(|why| invalid(&why))?;
-    let may_matter = shared.cluster().read_users(|users| match &change {
+    let may_matter = shared.cluster().users().read(|users| match &change {
         Change::SetRole(role) => users.role(&role.name).is_some(),
         // Another method may know the name.
         Change::SetUsers(_) => true,
@@ -184,7 +184,7 @@ impl Harm {
             )),
             _ => None,
         };
-        let before = cluster.read_users(Users::clone);
+        let before = cluster.users().read(Users::clone);
         let mut after = before.clone();
         let command = ChangeUsers {
             change: Some(change),
@@ -234,7 +234,7 @@ impl Harm {
             }
         }
         let led = BTreeSet::from_iter(cluster.led_sessions().iter().map(|led| led.group));
-        cluster.visit_offline("", |stored| {
+        cluster.queues().visit_offline("", |stored| {
             let is_late = began.elapsed() > LOOK_MAX;
             harm.is_partial |= is_late;
             if is_late || !led.contains(&stored.group()) {

@@ -49,7 +49,7 @@ pub(crate) async fn list(
 ) -> Response {
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let page = erased::spawn_blocking(move || {
-        let users = context.shared.cluster().read_users(Users::clone);
+        let users = context.shared.cluster().users().read(Users::clone);
         let (after, prefix) = (
             query.cursor.unwrap_or_default(),
             query.prefix.unwrap_or_default(),
@@ -81,7 +81,8 @@ pub(crate) async fn show(
     let user = context
         .shared
         .cluster()
-        .read_users(|users| users.user(&name));
+        .users()
+        .read(|users| users.user(&name));
     let user = user.ok_or_else(|| unknown(Object::User, &name))?;
     Ok((tag(has_tags.then_some(user.version)), Json(shown(user))))
 }
@@ -225,7 +226,10 @@ async fn set_all(
         let detail =
             "too many logins wait for a password check, so nothing was changed: repeat the request";
         // With a new salt, the same password would count as a change, and end the previous ones.
-        let known = shared.cluster().read_users(|all| all.user(&users[at].name));
+        let known = shared
+            .cluster()
+            .users()
+            .read(|all| all.user(&users[at].name));
         let known = known
             .filter(|user| !user.previous_hashes.is_empty())
             .map(|user| user.hash);

@@ -21,7 +21,7 @@ pub(crate) async fn list(
 ) -> Json<Page<UserRole>> {
     let limit = query.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
     let (users, after) = (
-        context.shared.cluster().read_users(Users::clone),
+        context.shared.cluster().users().read(Users::clone),
         query.cursor.unwrap_or_default(),
     );
     Json(page_of(
@@ -40,7 +40,8 @@ pub(crate) async fn show(
     let role = context
         .shared
         .cluster()
-        .read_users(|users| users.role(&name));
+        .users()
+        .read(|users| users.role(&name));
     let role = role.ok_or_else(|| unknown(Object::Role, &name))?;
     Ok((tag(has_tags.then_some(role.version)), Json(shown(role))))
 }

@@ -246,7 +246,7 @@ fn held(shared: &Shared, reading: &Reading, topic: &TopicName) -> LocalSession {
         topic,
         mountpoint.as_deref(),
     );
-    let client = reading.client(shared, &shared.cluster().node_name());
+    let client = reading.client(shared, &shared.cluster().nodes().node_name());
     let outbound = Arc::clone(&shared.limits.read().outbound);
     let limits = QueuePolicy {
         messages: outbound.queue_max_messages as u64,
@@ -272,7 +272,7 @@ fn held(shared: &Shared, reading: &Reading, topic: &TopicName) -> LocalSession {
 
 fn stored(shared: &Shared, id: &str, topic: &TopicName) -> Option<StoredSession> {
     let client = ClientId::try_from(id).ok()?;
-    let (mut stored, who, subscriptions) = shared.cluster().read_stored(id, |one| {
+    let (mut stored, who, subscriptions) = shared.cluster().queues().read_stored(id, |one| {
         let queue = one.queue().zip(one.limits());
         let stored = StoredSession {
             group: one.group().0,

@@ -38,7 +38,8 @@ impl ClientHistory {
             .find_map(|event| event.address.as_deref()?.parse().ok());
         let ban = shared
             .cluster()
-            .ban_of(id, user, address.as_ref().map(SocketAddr::ip));
+            .bans()
+            .find(id, user, address.as_ref().map(SocketAddr::ip));
         let ban = ban.map(bans::shown);
         Self { events, ban }
     }

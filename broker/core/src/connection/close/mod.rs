@@ -100,6 +100,7 @@ impl Connection {
             let client = self.session.client.as_bytes().clone();
             shared
                 .cluster()
+                .order()
                 .hand_over(client, self.epoch, enqueued, routed);
         }
         // Record the client's acknowledgements, so that these messages are not sent again.
@@ -143,8 +144,12 @@ impl Connection {
                 || !self.session.inbound().lock().is_settled()
                 || shared
                     .cluster()
+                    .order()
                     .has_uncommitted(self.session.client.as_bytes()),
-            retained: shared.cluster().retained_in_flight(&self.session.client),
+            retained: shared
+                .cluster()
+                .order()
+                .retained_in_flight(&self.session.client),
             ..own
         };
         (in_flight, orphans)
@@ -157,7 +162,7 @@ impl Connection {
             self.worker.shared.router.clone(),
             self.session.client.clone(),
         );
-        let routings = router.cluster().routings_of(&client);
+        let routings = router.cluster().order().routings_of(&client);
         Box::pin(async move {
             if let Some(orphans) = orphans {
                 groups.add(orphans.await);

@@ -107,7 +107,7 @@ async fn commit(
     if group.is_some_and(|group| cluster.is_full_for(group)) {
         return Ok(Some("the disk is full"));
     }
-    let reply = cluster.store_topic_id(command, user).await;
+    let reply = cluster.clients().store_topic_id(command, user).await;
     let reply = reply.map_err(reason_of)?;
     match reply.outcome() {
         WillOutcome::Changed | WillOutcome::NoTopic => Ok(None),

@@ -134,7 +134,9 @@ async fn commit(
         bytes_max: bytes_max as u64,
         limits: None,
     };
-    let reply = cluster.change_will(command, subject.username.as_deref());
+    let reply = cluster
+        .clients()
+        .change_will(command, subject.username.as_deref());
     let reply = reply.await.map_err(reason_of)?;
     match reply.outcome() {
         WillOutcome::Changed => Ok(Ok(())),

@@ -70,7 +70,7 @@ impl Arrival {
             return Err(ReasonCode::UnsupportedProtocolVersion.into());
         }
         let (mut client, assigned) = self.client_id(&connect)?;
-        let mut arrived = shared.cluster().arrived(client.as_bytes());
+        let mut arrived = shared.cluster().clients().arrived(client.as_bytes());
         if let Some(elsewhere) = shared.departures.reason() {
             return Err(elsewhere.into());
         }
@@ -91,12 +91,12 @@ impl Arrival {
         }
         let ip = self.address().map(|address| address.ip());
         // Check before the login, so that a banned client costs no password hash.
-        if shared.cluster().ban_of(&client, None, ip).is_some() {
+        if shared.cluster().bans().find(&client, None, ip).is_some() {
             return Err(Refusal::Banned.into());
         }
         let identity = self.authenticate(&connect).await?;
         if let Some(of_token) = identity.client.filter(|_| assigned) {
-            arrived = shared.cluster().arrived(of_token.as_bytes());
+            arrived = shared.cluster().clients().arrived(of_token.as_bytes());
             client = self.of_token.get_or_init(|| of_token).clone();
         }
         if assigned && !connect.clean_start {
@@ -166,8 +166,8 @@ impl Arrival {
             return Ok(false);
         };
         // The future of this rare case would make every handshake larger.
-        let is_reader =
-            !connect.clean_start && Box::pin(shared.cluster().has_backlog(client.as_bytes())).await;
+        let is_reader = !connect.clean_start
+            && Box::pin(shared.cluster().clients().has_backlog(client.as_bytes())).await;
         if is_reader {
             return Ok(false);
         }
@@ -181,7 +181,7 @@ impl Arrival {
     /// Tells whether the id, user or address of an authenticated client is banned.
     pub(super) fn is_banned(&self, who: &Subject) -> bool {
         let (cluster, user) = (self.worker.shared.cluster(), who.username.as_deref());
-        self.bridging.is_none() && cluster.ban_of(&who.client, user, who.ip).is_some()
+        self.bridging.is_none() && cluster.bans().find(&who.client, user, who.ip).is_some()
     }
 
     async fn authenticate(&self, connect: &Connect) -> Result<Identity, ReasonCode> {
@@ -299,5 +299,5 @@ pub(super) fn gets_trial(shared: &Shared, client: &ClientId) -> bool {
             .worker_trials
             .lock()
             .handle_connect(client, Instant::now());
-    has_turn && shared.cluster().may_have_jobs()
+    has_turn && shared.cluster().shares().may_have_jobs()
 }

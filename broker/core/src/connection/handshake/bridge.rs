@@ -43,7 +43,7 @@ impl Arrival {
             topic_ids: Vec::new(),
             arrived: bridging
                 .vacancy
-                .unwrap_or_else(|| shared.cluster().arrived(client.as_bytes())),
+                .unwrap_or_else(|| shared.cluster().clients().arrived(client.as_bytes())),
             client,
             assigned: false,
             subject: Arc::new(subject),

@@ -139,13 +139,15 @@ impl Arrival {
             sn: listener
                 .is_sn()
                 .then(|| gateway::kept_will(&self.worker.shared, admitted, listener)),
-            presence_node: self.wants_presence().then(|| shared.cluster().node_name()),
+            presence_node: self
+                .wants_presence()
+                .then(|| shared.cluster().nodes().node_name()),
             ..Open::default()
         };
         let (shared, state) = (shared.clone(), Rc::clone(state));
         let (client, arrived) = (admitted.client.clone(), admitted.arrived);
         Box::pin(async move {
-            let survey = shared.cluster().survey(&open, arrived).await;
+            let survey = shared.cluster().clients().survey(&open, arrived).await;
             // The Opens of one node must enter the log in the order of their CONNECTs.
             let is_passed = survey.has_waited && !shared.registry.is_latest(&client, number);
             if state.get() == ClientState::Gone || is_passed {
@@ -155,7 +157,11 @@ impl Arrival {
                 || state.get() == ClientState::Here && shared.registry.is_latest(&client, number);
             let has_will = open.will.is_some();
             let trial = || !has_will && is_wanted() && gets_trial(&shared, &client);
-            shared.cluster().open(open, survey, &is_wanted, trial).await
+            shared
+                .cluster()
+                .clients()
+                .open(open, survey, &is_wanted, trial)
+                .await
         })
     }
 
@@ -176,7 +182,7 @@ impl Arrival {
         let (queue, window) = match &self.bridging {
             Some(bridge) => (bridge.queue, asked),
             None => (
-                shared.cluster().queue_limits(owner, limits.queue),
+                shared.cluster().queues().queue_limits(owner, limits.queue),
                 asked.min(limits.outbound.inflight_max),
             ),
         };
@@ -229,7 +235,7 @@ impl Arrival {
                 answer = &mut *opening => return Some(answer),
                 () = &mut limit => {
                     // A refused client would only come back and join the end of the same queue.
-                    let is_slow = shared.cluster().may_group_commit(admitted.client.as_bytes());
+                    let is_slow = shared.cluster().clients().may_group_commit(admitted.client.as_bytes());
                     if !reads || !is_slow || waits == WAITS_MAX {
                         return None;
                     }

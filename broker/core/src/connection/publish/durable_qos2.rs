@@ -73,7 +73,7 @@ async fn finish(
                 outbox_key: key,
                 ..retain
             };
-            Some(cluster.retain(retain, Some(progress)).await?)
+            Some(cluster.retained().retain(retain, Some(progress)).await?)
         }
         _ => None,
     };

@@ -79,7 +79,7 @@ impl EarlyAcks {
         }
         let (cluster, epoch) = (shared.cluster().clone(), client.epoch);
         let id = message.publisher.as_bytes().clone();
-        let wait = async move { cluster.await_uncommitted(id, epoch).await };
+        let wait = async move { cluster.order().await_uncommitted(id, epoch).await };
         let wait = timeout(wait_max(shared), wait).map(|is_over| is_over == Ok(true));
         let wait = self.previous.insert(wait.boxed().shared());
         Some(wait.clone().map(drop).boxed())
@@ -106,6 +106,7 @@ impl EarlyAcks {
                 committed,
                 held: shared
                     .cluster()
+                    .order()
                     .hold_uncommitted(message.publisher.as_bytes().clone()),
             }
         });

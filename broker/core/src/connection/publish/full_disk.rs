@@ -26,7 +26,9 @@ impl DiskCheck {
     pub(super) fn ask(client: Client<'_>, group: GroupId, publish: Incoming) -> Self {
         let cluster = client.worker.shared.cluster();
         Self {
-            lacks_subscribers: cluster.lacks_subscribers(group, &publish.message.topic),
+            lacks_subscribers: cluster
+                .retained()
+                .lacks_subscribers(group, &publish.message.topic),
             publish: publish.into_owned(),
         }
     }
@@ -57,7 +59,7 @@ pub(super) fn verdict(
     if is_bridge
         && message.retain
         && !message.payload.is_empty()
-        && cluster.is_full_for(cluster.retaining_group(message.topic.as_str()))
+        && cluster.is_full_for(cluster.retained().group_of(message.topic.as_str()))
     {
         return DiskVerdict::Lacking;
     }

@@ -213,7 +213,7 @@ impl Connection {
         let accepted = publisher.handle_publish(publish, &mut routing);
         if accepted == Accepted::Queued {
             if is_acknowledged {
-                self.worker.shared.cluster().hurry_retained();
+                self.worker.shared.cluster().retained().hurry();
             }
             self.time_waiting();
         }
@@ -364,11 +364,11 @@ impl Connection {
 
     fn outgoing(&mut self, publish: Publish, topic: TopicName) -> Outgoing {
         let expiry = publish.properties.message_expiry();
-        let has_sinks = self.worker.shared.cluster().has_sinks();
+        let has_sinks = self.worker.shared.cluster().sinks().exist();
         let order = self.publisher.handle_topic(&topic, publish.qos);
         if order == TopicOrder::Unreported {
             let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
-            drop(cluster.order_topic(&topic, client, self.epoch));
+            drop(cluster.order().order_topic(&topic, client, self.epoch));
         }
         Outgoing {
             content: Message {

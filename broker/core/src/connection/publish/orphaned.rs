@@ -108,7 +108,8 @@ impl Orphaned {
             let ready = poll_fn(|cx| poll_ready(&mut publisher, cx));
             if timeout(LOOK_EVERY, ready).await.is_err() {
                 if began.elapsed() >= SILENT_GROUP_MAX {
-                    let stuck = publisher.take_stuck(|topic| cluster.is_owner_silent(topic));
+                    let stuck =
+                        publisher.take_stuck(|topic| cluster.retained().is_owner_silent(topic));
                     tokio::task::spawn_local(self.clone().route_stuck(stuck, cluster.me()));
                 }
                 continue;
@@ -130,7 +131,7 @@ impl Orphaned {
         while !stuck.is_empty() {
             poll_fn(|cx| poll_ready(&mut stuck, cx)).await;
             let is_new = match stuck.retained_version() {
-                Some((topic, stored)) => cluster.retained_version(&topic).await == stored,
+                Some((topic, stored)) => cluster.retained().version(&topic).await == stored,
                 None => false,
             };
             if is_new && cluster.me() == me {

@@ -159,7 +159,9 @@ impl Committer for Routing<'_> {
         );
         let cluster = shared.cluster();
         if message.retain {
-            message.routing = cluster.begin_routing(&message.publisher, message.qos);
+            message.routing = cluster
+                .order()
+                .begin_routing(&message.publisher, message.qos);
         }
         if wait == Wait::Qos2 {
             let stored = client.session.stored().expect("the session is durable");
@@ -179,8 +181,8 @@ impl Committer for Routing<'_> {
         let progress = Arc::clone(client.session) as Arc<dyn Progress>;
         let span = shared.router.tracer().commit(message, Store::Retained);
         let commit = match message.qos {
-            QoS::AtMostOnce => cluster.retain_lazily(command, Some(progress)),
-            _ => cluster.retain(command, Some(progress)),
+            QoS::AtMostOnce => cluster.retained().retain_lazily(command, Some(progress)),
+            _ => cluster.retained().retain(command, Some(progress)),
         };
         Pending::Retain(span.until(commit, Outcome::of_retain))
     }
@@ -226,7 +228,9 @@ pub(super) fn facts_of<M: Borrow<Matched>>(
 
 pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> Pending {
     let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-    let report = cluster.order_topic(&message.topic, message.publisher.as_bytes(), epoch);
+    let report = cluster
+        .order()
+        .order_topic(&message.topic, message.publisher.as_bytes(), epoch);
     // Only the first publish is polled, and the reports must not wait for each other.
     Pending::Report(tokio::spawn(report))
 }

@@ -137,7 +137,7 @@ impl Requests {
             Lingering::NotBegun => Lingering::begin(LINGER.max(cluster.barrier_max())),
             Lingering::Running(_) => return false,
             Lingering::Over
-                if cluster.has_failure_within(LINGER) || queue.is_some_and(is_behind) =>
+                if cluster.nodes().has_failure_within(LINGER) || queue.is_some_and(is_behind) =>
             {
                 Lingering::begin(LINGER)
             }

@@ -203,7 +203,7 @@ impl Connection {
             .filter_map(|text| self.subscriber().parse(text).ok())
             .filter(|filter| filter.share.is_some())
             .flat_map(|filter| {
-                let queue_route = cluster.queue_route(&filter);
+                let queue_route = cluster.shares().queue_route(&filter);
                 let lane = queue_route
                     .map(|queue_route| queue_route.lanes.group_of(self.session.client.as_bytes()));
                 [cluster.group_of(filter.to_string().as_bytes()), lane]

@@ -84,7 +84,7 @@ impl Entry {
         } else if route.added_ms == 0 || route.lanes.group_of(publisher.as_bytes()) == home {
             Self::Direct
         } else {
-            let until_ms = now_ms() + cluster.detour_left_ms(route);
+            let until_ms = now_ms() + cluster.shares().detour_left_ms(route);
             Self::Added {
                 home,
                 until_ms,
@@ -185,15 +185,15 @@ impl Router {
 
     /// For how long the lanes that a queue has just got may still hold back jobs that it would have assigned at once.
     pub(crate) fn lanes_open_in(&self, filter: &SubscriptionFilter) -> Option<Duration> {
-        let route = self.cluster().queue_route(filter)?;
+        let route = self.cluster().shares().queue_route(filter)?;
         // The home group may send messages on before this node has the new route.
         let is_moved = || {
             self.recent_detours()
                 .iter()
                 .any(|(one, _)| one.filter == *filter)
         };
-        let age_ms =
-            (self.cluster().added_lanes_age_ms(route)).or_else(|| is_moved().then_some(0))?;
+        let age_ms = (self.cluster().shares().added_lanes_age_ms(route))
+            .or_else(|| is_moved().then_some(0))?;
         OPEN_WITHIN_MS
             .checked_sub(age_ms)
             .map(Duration::from_millis)

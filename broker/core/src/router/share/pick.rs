@@ -188,7 +188,7 @@ impl Pick {
             return None;
         }
         let (cluster, publisher) = (self.router.cluster(), &self.message.publisher);
-        let queue_route = cluster.queue_route(&self.share.filter)?;
+        let queue_route = cluster.shares().queue_route(&self.share.filter)?;
         let (group, all) = queue_route.queue_of(publisher.as_bytes());
         let takes = all || self.message.route_qos() > QoS::AtMostOnce;
         takes.then(|| (group, Entry::of(queue_route, publisher, cluster)))
@@ -271,9 +271,11 @@ impl Router {
                 return pick.handle_enqueued(&reply);
             };
             let (router, share) = (Arc::clone(&pick.router), pick.share.text.clone());
-            (router.cluster()).ask_unassigned(share, group, mark, move |unmatched| {
-                pick.handle_enqueued(&EnqueueReply { unmatched, ..reply });
-            });
+            (router.cluster())
+                .shares()
+                .ask_unassigned(share, group, mark, move |unmatched| {
+                    pick.handle_enqueued(&EnqueueReply { unmatched, ..reply });
+                });
         };
         self.cluster().enqueue(group, enqueue, progress, done)
     }

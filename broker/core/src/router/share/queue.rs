@@ -52,12 +52,12 @@ impl Router {
         let name = filter.share.as_ref()?;
         let is_durable = session.is_durable();
         let is_stored = is_durable && (options.qos > QoS::AtMostOnce || self.queue.qos0);
-        if !is_stored && self.cluster().queue_route(filter).is_none() {
+        if !is_stored && self.cluster().shares().queue_route(filter).is_none() {
             if self.cluster().feature_level() < FeatureLevel::LANES {
                 return None;
             }
             // Other nodes may still have the route to the lanes of a queue that has ended.
-            let applied = self.cluster().meta_index();
+            let applied = self.cluster().shares().meta_index();
             return Some(Box::pin(std::future::ready(Ok(Some(applied)))));
         }
         // No window means that the client is not connected yet. It joins once it is connected.
@@ -66,7 +66,7 @@ impl Router {
         let lane_wish = self.lanes.wish(name.as_str(), window);
         let consumer = self.consumer(session, filter, lanes)?;
         let owner = QueueOwner::Share(name.as_str());
-        let limits = self.cluster().queue_limits(owner, self.queue);
+        let limits = self.cluster().queues().queue_limits(owner, self.queue);
         let window = u32::from(window).min(limits.window).min(WINDOW_MAX);
         let is_bound = matches!(
             self.strategy,
@@ -130,15 +130,15 @@ impl Router {
     /// The number of lanes that the queue has, or that a member with this window would create.
     fn lanes_for(&self, filter: &SubscriptionFilter, name: &str, window: u16) -> u32 {
         let cluster = self.cluster();
-        match cluster.queue_route(filter) {
+        match cluster.shares().queue_route(filter) {
             Some(queue_route) => queue_route.lanes.count,
             None if (self.lanes).are_wanted(
                 name,
                 window,
-                cluster.has_more_nodes_than_replicas(),
+                cluster.shares().has_more_nodes_than_replicas(),
             ) =>
             {
-                cluster.possible_lanes()
+                cluster.shares().possible_lanes()
             }
             None => 0,
         }
@@ -188,7 +188,7 @@ impl Router {
         filter: &SubscriptionFilter,
         lanes: u32,
     ) -> Option<Arc<ShareConsumer>> {
-        let route = self.cluster().queue_route(filter);
+        let route = self.cluster().shares().queue_route(filter);
         let is_divided = lanes > 0 && route.is_none_or(|route| route.added_ms == 0);
         let ids = session
             .stored()
@@ -203,7 +203,10 @@ impl Router {
             return Some(Arc::clone(known));
         }
         let client = session.client.as_bytes();
-        let member = self.cluster().share_part(filter, client, session.epoch())?;
+        let member = self
+            .cluster()
+            .shares()
+            .share_part(filter, client, session.epoch())?;
         let consumer = ShareConsumer::watching(self, session, member, ids)?;
         let all = consumers.entry(filter.clone()).or_default();
         let previous = all.insert(session.client.clone(), Arc::clone(&consumer));
@@ -258,7 +261,7 @@ impl Router {
     /// Joins the local members of a shared subscription to its durable queue when the queue appears. Never returns.
     pub async fn follow_shares(self: Arc<Self>) {
         loop {
-            for filter in self.cluster().changed_shares().await {
+            for filter in self.cluster().shares().changed().await {
                 let members: Vec<_> = {
                     let subscriptions = self.subscriptions.read();
                     let members = subscriptions.members(&filter);
