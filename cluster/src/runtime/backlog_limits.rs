@@ -21,7 +21,7 @@ use super::clients::member_ends::MemberEnds;
 use super::node::Node;
 use crate::config::BacklogConfig;
 
-/// The limit of a queue without one, while nodes below feature level 8 cannot limit their backlogs.
+/// Replaces "unlimited" as a queue's limit of messages below feature level 8, where nodes cannot limit all backlogs together.
 const LEGACY_MESSAGES_MAX: u32 = 10_000;
 const BORROWERS_MAX: usize = 64;
 
@@ -29,15 +29,16 @@ pub struct Backlogs {
     current: RwLock<Current>,
     /// The rules with their version, which begins at 1.
     rules: watch::Sender<(u64, Vec<QueueRule>)>,
-    /// The last version that all groups have applied.
+    /// The last version of the rules that all groups have applied.
     pub spread: watch::Sender<u64>,
     /// For the groups that this node leads. Lock it after the state of a replica.
     pub member_ends: RwLock<BTreeMap<GroupId, MemberEnds>>,
-    /// The machines of this node and of the other voters of its groups. Take no other lock under this one.
+    /// The memory and disk sizes of this node and of the other voters of its groups. Take no other lock under this one.
     pub sizes: Mutex<Sizes>,
-    /// Replicas that this node must not cut exceed its memory. It then counts as full in the groups that need it.
+    /// Set while replicas that this node must not cut exceed its memory limit. The node then counts as full in the groups that
+    /// need it.
     pub lacks_memory: AtomicBool,
-    /// The connections that may ask for more messages while the process has no spare memory.
+    /// Permits to ask a group for more messages while the process has no spare memory. A connection needs one of them then.
     pub borrowers: Arc<Semaphore>,
 }
 
@@ -45,7 +46,7 @@ struct Current {
     rules: QueueRules,
     budget: Budget,
     spill_copies: u32,
-    /// It follows each measurement.
+    /// Each measurement computes this rule anew.
     spill_rule: SpillRule,
     inflow: Inflow,
     /// The local replicas at the last measurement.
@@ -102,7 +103,7 @@ impl Backlogs {
         current.budget.handle_set(config.limits);
         current.spill_copies = config.spill_copies;
         current.rules = QueueRules::new(&config.rules);
-        // Unchanged rules count again too, because another node may have applied others since.
+        // Unchanged rules get a new version too, because another node may have applied different rules in the meantime.
         self.rules
             .send_modify(|rules| *rules = (rules.0 + 1, config.rules));
         self.rules.borrow().0
@@ -112,13 +113,14 @@ impl Backlogs {
         self.rules.subscribe()
     }
 
-    /// Call when the node comes Up. What its replicas have missed meanwhile counts as loaded.
+    /// Marks all replicas as not settled. Call it when the node comes Up: the messages that they catch up on then count as
+    /// loaded, and cause no cut.
     pub fn unsettle(&self) {
         let replicas = &mut self.current.write().replicas;
         replicas.values_mut().for_each(|one| one.is_settled = false);
     }
 
-    /// Tells whether only new messages made the local replica grow at the last measurement.
+    /// Tells whether the local replica was settled at the last measurement: it voted, had caught up, and restored no backup.
     pub fn is_settled(&self, group: GroupId) -> bool {
         self.current.read().is_settled(group)
     }
@@ -133,7 +135,7 @@ impl Backlogs {
         self.current.write().budget.keep(measure, held);
     }
 
-    /// The limits that are set or that follow from the machine.
+    /// The limits that the operator has set, or that are derived from the machine. Loaded messages do not raise them.
     pub fn budget(&self) -> Limits {
         self.current.read().budget.available()
     }
@@ -164,7 +166,8 @@ impl Backlogs {
         }
     }
 
-    /// For how many seconds the disk would take the present traffic if nobody read it. `None` without traffic or without a limit.
+    /// For how many seconds the disk could store the present traffic if no client read it. `None` without traffic, without a disk
+    /// limit, or with chunks turned off.
     pub fn outage_s(&self, held: BacklogSum) -> Option<u64> {
         let current = self.current.read();
         let max = Some(current.budget.available().disk_bytes)
@@ -202,7 +205,8 @@ impl Node {
         let (mut replicas, mut replicated_bytes) = (BTreeMap::new(), 0);
         let groups = self.groups.read().clone();
         for (&id, replica) in &groups {
-            // Read the backlog last: it then includes all that a settled replica has loaded.
+            // Read the backlog after the voters. If the replica counts as settled, the backlog then includes all that it has
+            // loaded.
             let voters = replica.group.status().voters;
             let held = replica.machine.backlog();
             let is_settled =
@@ -255,7 +259,7 @@ impl Node {
             .sum()
     }
 
-    /// This node's machine now. A size that cannot be measured has no limit.
+    /// Measures the memory and the disk of this node's machine. A size that cannot be measured is `u64::MAX`.
     pub fn measure_size(&self, held: BacklogSum, memory: Option<Memory>) -> NodeSize {
         let usage = self.disk.usage();
         let payload_files = self
@@ -279,7 +283,7 @@ impl Node {
         }
     }
 
-    /// This node's machine at the last measurement.
+    /// The memory and the disk of this node's machine at the last measurement.
     pub fn size(&self) -> NodeSize {
         self.backlogs
             .sizes
@@ -297,12 +301,13 @@ impl Node {
         sizes.outvoting(self.id, voters, measure).is_some()
     }
 
-    /// Tells whether this node must not cut a group for a resource. A limit that is set cannot be outvoted.
+    /// Tells whether this node must not cut a group for a resource, because a majority of the voters has much more of it. A limit
+    /// that the operator has set always applies.
     pub fn is_outvoted(&self, group: &Group, measure: Measure) -> bool {
         let voters = group.status().voters;
         let is_for =
             |measure| !self.backlogs.is_set(measure) && self.is_small_among(&voters, measure);
-        // A full disk leaves payloads in memory.
+        // A full disk keeps payloads in memory. So a node that is outvoted for its full disk must not cut for memory either.
         is_for(measure) || self.disk.is_full() && is_for(Measure::Whole)
     }
 
@@ -314,7 +319,7 @@ impl Node {
             .get(&group)
             .filter(|_| !current.budget.is_set(Measure::Resident))
         {
-            // A small leader must not stop the queues that a larger majority can hold.
+            // A leader with little memory must not stop queues that a majority of larger voters can hold.
             let voters = replica.group.status().voters;
             let larger = self
                 .backlogs
@@ -330,7 +335,8 @@ impl Node {
         else {
             return 0;
         };
-        // What a replica has loaded since the measurement is no burst.
+        // A replica that is still loading counts with its size at the last measurement, because its growth is no burst of new
+        // messages.
         let held = current.replicas.iter().map(|(id, before)| {
             let now = groups.get(id).filter(|_| before.is_settled);
             now.map_or(before.held, |now| now.machine.backlog())
@@ -351,7 +357,8 @@ impl Node {
         {
             limits.messages = LEGACY_MESSAGES_MAX;
         }
-        // A full queue needs copies beyond the window that it can drop.
+        // The window is at most half of the queue. Copies in the window are never dropped, and a full queue needs some that it
+        // can drop.
         limits.window = limits.window.min(limits.messages / 2).max(1);
         limits
     }

@@ -22,7 +22,7 @@ use crate::runtime::node::Node;
 
 /// How often the backlogs are compared with their limits.
 const LOOK_EVERY: Duration = tick::SLOW;
-/// How often an unchanged stop is repeated. It lasts some seconds.
+/// How often an unchanged stop is repeated. A group ends a stop that is not repeated within five seconds.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
 
 /// The latest command to one group.
@@ -55,7 +55,7 @@ pub async fn spread_rules(node: Arc<Node>, incarnation: Arc<Incarnation>) {
             }
             std::future::pending().await
         };
-        // A group without a quorum must not keep later rules from the others.
+        // New rules end the wait for the replies. Otherwise one group without a quorum would keep them from all other groups.
         tokio::select! {
             () = spread => {}
             changed = rules.changed() => if changed.is_err() { return },
@@ -72,7 +72,8 @@ pub async fn enforce_budget(node: Arc<Node>, incarnation: Arc<Incarnation>) {
     node.backlogs.unsettle();
     let mut caught_up = incarnation.caught_up.subscribe();
     loop {
-        // Until a replica is measured as settled, new messages count as loaded, and raise the limits.
+        // Also measure as soon as a replica has caught up. Until it is measured as settled, its new messages count as loaded, and
+        // raise the limits.
         tokio::select! {
             _ = look.tick() => {}
             Ok(()) = caught_up.changed() => {}
@@ -131,9 +132,10 @@ fn has_traffic(node: &Node, last: &mut (u64, Instant)) -> bool {
     last.1.elapsed() < REPEAT_EVERY
 }
 
-/// The figures from which a cut follows. Both figures of a group come from one state: otherwise the excess from before a cut
-/// would shrink the queues again. A replica that is still loading shows the past, so it does not count.
-/// Nor does one in which this node is outvoted.
+/// Collects the backlog and the queue sizes from which cuts are computed. Both are read under one lock for each group. Otherwise
+/// a backlog from before a cut could meet the sizes from after it, and the queues would be cut twice.
+///
+/// A replica that is still loading is left out, because its state is outdated. So is a group in which this node is outvoted.
 fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, QueueSizes>) {
     let (mut held, mut sizes) = (Vec::new(), BTreeMap::new());
     let outvoted = outvoted_groups(node, measure);
@@ -151,7 +153,8 @@ fn survey(node: &Node, measure: Measure) -> (BacklogSum, BTreeMap<GroupId, Queue
     (held.into_iter().sum(), sizes)
 }
 
-/// Proposes `what` unless the group knows it, or has not answered the previous command.
+/// Proposes `what` to a group, unless its previous command is still unanswered. An unchanged command without a cut is repeated
+/// only after `REPEAT_EVERY`.
 fn ask(
     incarnation: &Incarnation,
     asked: &mut BTreeMap<GroupId, Asked>,

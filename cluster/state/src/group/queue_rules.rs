@@ -50,7 +50,8 @@ impl QueueRules {
         self.0.iter().map(|rule| &rule.source).eq(rules)
     }
 
-    /// Returns `limits` with the sizes and the policy of the owner's rule. The window stays: copies within it may have been sent.
+    /// Returns `limits` with the sizes and the overflow policy of the owner's rule. The window does not change, because copies
+    /// within it may have been sent.
     pub fn limit(&self, owner: QueueOwner<'_>, limits: QueueLimits) -> QueueLimits {
         let rule = self.0.iter().find(|rule| rule.matches(owner));
         let ruled = rule.and_then(|rule| rule.source.limits).unwrap_or(limits);

@@ -6,21 +6,25 @@
 //!             | or stop growing     | messages, others are cut  | still grow
 //! ```
 //! The load is the use of memory or disk divided by its limit. A message may be in many queues, so the size of a queue does not
-//! tell what a cut frees. Each check therefore cuts the largest queue only by the excess in proportion, and the next one goes on.
+//! tell how much a cut frees. Each check therefore shrinks the largest queue only by the percentage by which the node is over its
+//! limit. If that was not enough, the next check cuts again.
 
 use flotte_cluster_state::group::{BacklogSum, Largest};
 use flotte_proto::{GiveWay, Measure};
 
-/// A cut aims this far below the limit, so that not every check needs one.
+/// A cut aims at this load. It is a little below the limit, so that not every check needs a cut.
 const AIM: f64 = 0.98;
 /// Above this load a stop stays in force after a cut. Otherwise a fast publisher would pass the limit between each two checks.
 const NEAR: f64 = 0.9;
-/// The loads of the diagram.
+/// The loads of the diagram. They apply if the largest queue cannot drop messages. Above `SPARE`, the other queues are cut. At
+/// `TIGHT`, only small queues may still grow.
 const SPARE: f64 = 1.125;
 const TIGHT: f64 = 1.25;
-/// Each queue may grow to its equal share of this part of the limit. So a consumer that keeps up loses nothing.
+/// This fraction of the limit is divided equally among all queues. A queue within its share is neither cut nor stopped, so a
+/// consumer that keeps up loses nothing.
 const RESERVED: f64 = 1.0 / 8.0;
-/// The queues of connected clients may take this part of the limit together. Until then only the others lose messages.
+/// This fraction of the limit is divided equally among the queues of connected clients. Such a queue loses nothing within its
+/// share.
 const CONNECTED: f64 = 1.0 / 4.0;
 
 /// Limits on all backlogs of a node together.
@@ -45,28 +49,29 @@ impl Limits {
         held.memory_bytes > self.memory_bytes || held.disk_bytes > self.disk_bytes
     }
 
-    /// The size up to which each of this many `queues` of connected clients loses nothing.
+    /// The size up to which the queue of a connected client is neither cut nor stopped. `queues` is the number of such queues.
     pub fn connected_bytes(self, measure: Measure, queues: u64) -> u64 {
         let limit = self.resource(BacklogSum::default(), measure).1;
         (limit as f64 * CONNECTED) as u64 / queues.max(1)
     }
 
-    /// The size up to which each of this many `queues` loses nothing.
+    /// The size up to which any queue is neither cut nor stopped. `queues` is the number of all queues.
     fn small_bytes(self, measure: Measure, queues: u64) -> u64 {
         let limit = self.resource(BacklogSum::default(), measure).1;
         (limit as f64 * RESERVED) as u64 / queues.max(1)
     }
 
-    /// Tells whether the disk keeps its limit if only these `parts` of the queues are cut or stopped. Parts that cannot shrink get the
-    /// same room beyond the limit as a queue.
+    /// Tells whether the node can keep its disk limit by cutting or stopping only `parts`, the broadcasts in each queue. If the
+    /// largest part cannot shrink, that is accepted up to the load `SPARE`, as for a whole queue.
     pub fn is_kept_by(self, held: BacklogSum, parts: Largest) -> bool {
         let may_keep = self.load(held, Measure::Whole) <= SPARE;
         (parts.yielding >= parts.keeping || may_keep)
             && parts.bytes() > self.small_bytes(Measure::Whole, parts.queues)
     }
 
-    /// How to compare queues: a shortage of memory must not cut a queue whose payloads are in files. If both limits are exceeded,
-    /// they take turns, because a cut may free nothing of one of them.
+    /// Chooses the measure by which queues are compared: that of the resource with the higher load. So a shortage of memory does
+    /// not cut a queue whose payloads are in files. If both limits are exceeded, the measures alternate, because cuts may be
+    /// unable to free one of the resources.
     pub fn measure(self, held: BacklogSum, previous: Measure) -> Measure {
         let [memory, disk] =
             [Measure::Resident, Measure::Whole].map(|measure| self.load(held, measure));
@@ -95,7 +100,7 @@ impl Limits {
         used as f64 / limit.max(1) as f64
     }
 
-    /// What the groups of a node must do. `held` and `largest` cover all of them.
+    /// Computes the sizes at which queues are cut and stopped. `held` and `largest` cover all groups of the node.
     pub fn give_way(self, held: BacklogSum, largest: Largest, measure: Measure) -> GiveWay {
         let load = self.load(held, measure);
         let part = |bytes: u64, part: f64| (bytes as f64 * part) as u64;
@@ -108,7 +113,8 @@ impl Limits {
             let bytes = part(largest.yielding, AIM / load);
             (Some(bytes), bytes)
         } else {
-            // The largest queue cannot shrink. The others get some room beyond the limit, or they would lose all for it.
+            // The largest queue cannot shrink. The other queues are cut only above the load `SPARE`. Otherwise they would lose
+            // all their messages because of that one queue.
             let trim = (load > SPARE).then(|| part(largest.yielding, SPARE * AIM / load));
             (trim, part(largest.keeping, (TIGHT - load) / (TIGHT - 1.0)))
         };
@@ -121,8 +127,9 @@ impl Limits {
     }
 }
 
-/// How many copies one of a node's `groups` may hold before its leader stops the longer queues. One small message may make very
-/// many copies, so a burst could fill the memory between two checks. All backlogs together may reach `burst_bytes`.
+/// How many copies one of a node's `groups` may hold in memory before its longer queues stop growing. One small message may make
+/// very many copies, so without this bound a burst could fill the memory between two checks. `burst_bytes` is the memory that all
+/// backlogs together may reach.
 pub fn copies_max(burst_bytes: u64, group: BacklogSum, held: BacklogSum, groups: usize) -> u64 {
     let copies_of = |bytes: u64| bytes / groups.max(1) as u64 / BacklogSum::COPY_MEMORY_BYTES;
     let free = copies_of(burst_bytes.saturating_sub(held.memory_bytes));

@@ -1,7 +1,8 @@
 //! Derives the limits of all backlogs of a node from the memory and the disk space that the node can get now.
 //!
-//! A limit that the operator has set is used as it is. A derived limit stops the backlogs where the resource runs short. It falls
-//! below what they hold only if the node's own memory stays short. What a start, a restore or a move has loaded always stays.
+//! A limit that the operator has set is used as it is. A derived limit stops the growth of the backlogs before the resource runs
+//! out. It falls below their current size only if this process stays near its high-water mark, not because other programs take
+//! memory. Messages that a start, a restore or a move has loaded cause no cut: they raise the limit until they are read.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +11,13 @@ use flotte_proto::Measure;
 
 use super::backlogs::Limits;
 
-/// A shorter shortage cuts nothing: a large message or a snapshot soon gives its memory back. A shorter pause does not end one.
+/// A shortage of memory must last this long before it causes a cut, because a large message or a snapshot soon frees its memory
+/// again. The shortage ends only after an equally long time without a lack of memory.
 const LASTING: Duration = Duration::from_secs(3);
-/// The backlogs do not grow again this soon after a cut, because the use of memory swings under load.
+/// After a shortage has lowered the memory limit, the limit stays low for this long, because the use of memory swings under load.
 const CUT_HOLDS: Duration = Duration::from_secs(30);
-/// Backlogs of this size are not the cause of a shortage. For the memory, a sixteenth of the high-water mark counts if that is more.
+/// The lowest derived limits: backlogs this small are not the cause of a shortage. The memory limit is also at least a sixteenth
+/// of the high-water mark.
 const MEMORY_BYTES_MIN: u64 = 4 << 20;
 const DISK_BYTES_MIN: u64 = 8 << 20;
 
@@ -22,7 +25,7 @@ const DISK_BYTES_MIN: u64 = 8 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     pub used: u64,
-    /// From here on the node refuses clients.
+    /// The node refuses clients when `used` reaches this mark.
     pub high_water: u64,
     /// The most that the node could use now. Other programs and its cgroup bound that.
     pub obtainable: u64,
@@ -42,7 +45,8 @@ pub struct Reading {
     pub held: BacklogSum,
     /// How much the replicas that are loading have grown since the previous reading. `None` if none is loading.
     pub loaded: Option<BacklogSum>,
-    /// The memory of the largest group that has other replicas. A snapshot from one of them needs that much once more.
+    /// The backlog memory of the largest group that has other voters. To install a snapshot from one of them, the node needs that
+    /// much memory a second time.
     pub replicated_bytes: u64,
     /// `None` if the memory is not guarded.
     pub memory: Option<Memory>,
@@ -51,16 +55,18 @@ pub struct Reading {
     pub is_disk_full: bool,
 }
 
-/// The limits of a node over time. Pure: `now` is an argument.
+/// Computes the limits of a node from its successive readings. Pure: `now` is an argument.
 #[derive(Debug)]
 pub struct Budget {
     set: SetLimits,
     derived: Limits,
-    /// What was loaded. It follows the backlogs down.
+    /// A floor under the limits, so that loaded messages cause no cut. It rises while replicas load, and falls as the backlogs
+    /// shrink.
     loaded: Limits,
-    /// What the backlogs may reach until the next reading, if their limit is derived.
+    /// The memory that the backlogs may reach until the next reading. Used only if the memory limit is derived.
     burst_bytes: u64,
-    /// Other files have filled the disk. Drops cannot mend that, and the disk refuses messages anyway.
+    /// Other files have filled the disk. The derived disk limit then causes no drops: they would not help, and a full disk
+    /// refuses new messages anyway.
     is_disk_taken: bool,
     others: Others,
     /// The first and the latest time at which the backlogs took memory that the node lacked, in the current shortage.
@@ -99,7 +105,8 @@ impl Budget {
         }
     }
 
-    /// The limits beyond which queues drop messages: the budget, or what was loaded if that is more.
+    /// The limits beyond which queues drop messages: the set or derived limits, or the size of the loaded backlogs if that is
+    /// more.
     pub fn limits(&self) -> Limits {
         let headroom = self.available();
         Limits {
@@ -119,7 +126,8 @@ impl Budget {
         }
     }
 
-    /// Counts what is held as loaded, because this node must not cut it now. It then stays if the node may cut again.
+    /// Counts the `held` bytes as loaded, which raises the limit to them. Call it while this node must not cut its backlogs.
+    /// Their messages then also survive when the node may cut again.
     pub fn keep(&mut self, measure: Measure, held: u64) {
         let loaded = match measure {
             Measure::Resident => &mut self.loaded.memory_bytes,
@@ -128,7 +136,8 @@ impl Budget {
         *loaded = staying(u64::MAX, held);
     }
 
-    /// Handles a reload. Only a lower limit cuts what was loaded.
+    /// Takes the set limits after a reload of the configuration. Loaded messages lose their protection only if a limit is newly
+    /// set or lowered.
     pub fn handle_set(&mut self, set: SetLimits) {
         let is_lower =
             |new: Option<u64>, old| new.is_some_and(|new| Some(new) < old || old.is_none());
@@ -167,7 +176,7 @@ impl Budget {
             before.disk_bytes,
             grown.disk_bytes,
         );
-        // Other files may take the disk, but they displace no message.
+        // When other files take disk space, the limit falls only to about the size of the backlogs. So those files cause no cut.
         let staying_on_disk = staying(self.derived.disk_bytes, held.disk_bytes);
         self.is_disk_taken = reading.is_disk_full
             && reading
@@ -210,23 +219,27 @@ impl Budget {
     }
 }
 
-/// Lowers a limit to about what is held. The margin is wider than a cut. Otherwise each cut would lower the limit, and cause the next.
+/// Lowers `limit` to the `held` bytes plus a margin of about 3 %. A cut aims 2 % below the limit, so the margin must be wider.
+/// Otherwise each cut would lower the limit, and so cause the next cut.
 fn staying(limit: u64, held: u64) -> u64 {
     limit.min(held + held / 32)
 }
 
-/// A third of what is left, because queues that grow fast take up to twice the memory that they count.
+/// How much the backlogs may grow until the next reading. It is only a third of the remaining memory, because queues that grow
+/// fast take up to twice the memory that they count.
 fn burst(memory: Memory) -> u64 {
     let all = memory.obtainable.min(memory.high_water / 3 * 4);
     (all.saturating_sub(memory.used) / 3).max(MEMORY_BYTES_MIN)
 }
 
-/// Estimates the memory that the node uses for all but its backlogs. The allocator keeps some memory that the backlogs have freed.
-/// They can use it again, so it does not count, unless it brings the node near its high-water mark.
+/// Estimates the memory that the node uses for everything except its backlogs. The allocator keeps some of the memory that the
+/// backlogs have freed. The backlogs can use that memory again, so the estimate leaves it out, unless the node is near its
+/// high-water mark.
 #[derive(Debug, Default)]
 struct Others {
     bytes: u64,
-    /// Only growth beyond this shows that the freed memory is used up.
+    /// The highest memory use since `bytes` was last set to all memory outside the backlogs. Below this peak, the process may be
+    /// reusing freed memory, so only growth beyond it raises the estimate.
     peak: u64,
 }
 

@@ -1,6 +1,7 @@
 //! Turns one survey of a node's queues into a command for each of its groups. Pure.
 //!
-//! The largest queue loses first. The lanes of a queue count together, and so do all broadcasts on the disk.
+//! The largest queue loses messages first. The lanes of a queue count as one queue. So do all broadcasts on the disk: if they are
+//! larger than any queue, and cutting them can keep the limit, only broadcasts are dropped.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use flotte_proto::{GiveWay, Measure};
 use super::backlogs::Limits;
 use super::whole_queues::WholeQueues;
 
-/// A node in a shortage.
+/// The figures of a node whose backlogs are near or above a limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Shortage {
     pub limits: Limits,
@@ -23,7 +24,7 @@ pub struct Shortage {
     pub groups: usize,
 }
 
-/// The queues of all local groups, compared in one way.
+/// The sizes of the queues in all local groups. They count either all messages, or only the broadcasts on the disk.
 struct Ranking {
     sizes: BTreeMap<GroupId, QueueSizes>,
     laned: WholeQueues,
@@ -73,7 +74,7 @@ impl Ranking {
         let of_group = |(group, sizes): (&GroupId, &QueueSizes)| {
             let largest = sizes.largest(self.connected_bytes);
             let lanes = self.laned.bounds(*group, wanted);
-            // Small queues need no stop yet, so most groups hear nothing.
+            // A group gets the order to stop only if it has a lane with a bound, or a queue above half of the stop size.
             let is_near = |bytes: &u64| !lanes.is_empty() || bytes / 2 < largest.bytes();
             let what = GiveWay {
                 trim_bytes: wanted.trim_bytes.filter(|bytes| *bytes < largest.yielding),

@@ -12,7 +12,7 @@ use super::budget::Memory;
 
 /// The memory of a durable session without messages.
 const SESSION_BYTES: u64 = 1 << 10;
-/// A group of this size always fits. Otherwise a full node could not take part in a new cluster.
+/// A group up to this size always fits. Otherwise a full node could not take part in a new cluster.
 pub(super) const SMALL_BYTES: u64 = 256 << 10;
 /// How long a member counts as new.
 const NEWCOMER_MS: u64 = 30_000;
@@ -20,18 +20,19 @@ const NEWCOMER_MS: u64 = 30_000;
 /// Why a group moves. That decides how much of its capacity a node gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// The move only evens out the nodes or the zones.
+    /// The move only balances the replicas among the nodes or the zones.
     Evening,
-    /// A holder is Down. Nobody has asked for the move, so it must not bring the node near a limit.
+    /// A node that holds a replica is Down. No operator has asked for the move, so it must not bring the receiving node near a
+    /// limit.
     Repair,
-    /// A holder leaves or was removed, or the group has too few replicas.
+    /// A node that holds a replica leaves or was removed, or the group has too few replicas.
     Order,
 }
 
 /// What a group needs on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Need {
-    /// For its queues.
+    /// The memory and the disk space of the group's queues.
     pub backlog: BacklogSum,
     /// Its sessions and wills.
     pub clients: Usage,
@@ -44,12 +45,12 @@ pub struct Need {
 pub struct Capacity {
     pub limits: Limits,
     pub held: BacklogSum,
-    /// The needs of the other groups that are on their way.
+    /// The needs of the other groups that are moving to this node.
     pub promised: Need,
     pub memory: Option<Memory>,
     /// The sessions and wills that the node can take before the cluster refuses new ones.
     pub clients_budget: Usage,
-    /// The memory of the retained messages here, and the memory from which on the cluster refuses new ones.
+    /// The memory that retained messages take at this node, and the budget at which the cluster refuses new ones.
     pub retained_bytes: u64,
     pub retained_budget: u64,
 }
@@ -80,8 +81,9 @@ impl Cause {
     }
 }
 
-/// Tells whether a member that has just arrived, later than `me`, could succeed a removed holder. A node that replaces itself
-/// removes its old member before it is Up. That must not send the group to a node which is nearly full.
+/// Tells whether a member that has just arrived, later than `me`, could take the replica of a removed member. A node that
+/// replaces itself removes its old member before its new member is Up. In that gap, the group must not move to a node that is
+/// nearly full.
 pub fn has_newcomer(
     me: NodeId,
     assigned: &ReplicaSet,
@@ -121,7 +123,7 @@ impl Need {
         self
     }
 
-    /// All its memory.
+    /// The memory of the group's queues, clients and retained messages together.
     pub fn memory_bytes(&self) -> u64 {
         self.backlog.memory_bytes + memory_of(self.clients) + self.retained_bytes
     }
@@ -146,8 +148,8 @@ impl Capacity {
         }
     }
 
-    /// The fullest replica decides when a queue drops messages. So memory stays free for a snapshot of the group, and a much smaller
-    /// node than the one that has the group fills only half of its limit.
+    /// The node with the least room decides when a queue drops messages, so a move must not fill a node. Memory stays free for a
+    /// snapshot of the group. A node that is much smaller than the group's current holder fills only half of its limit.
     fn for_evening(mut self, size: &GroupSize) -> Self {
         if self.is_much_smaller(size) {
             self.limits.memory_bytes /= 2;
@@ -174,8 +176,9 @@ impl Capacity {
         self
     }
 
-    /// The holders may be above their limits, so a similar node needs only the memory itself for queues. Retained messages do not
-    /// drain, so it exceeds their budget only as far as a holder does. The margin covers measurements at different moments.
+    /// The current holders may be above their backlog limits. So a node of similar size ignores its own limits, and only needs
+    /// enough real memory for the queues. Retained messages do not drain as queues do, so the node may exceed their budget only
+    /// as far as a holder does. The margin allows for measurements at different moments.
     fn for_order(mut self, size: &GroupSize) -> Self {
         if !self.is_much_smaller(size) {
             let of_holder = size

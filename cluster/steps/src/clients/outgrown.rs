@@ -1,8 +1,9 @@
 //! Decides which replicas a node gives up when its backlogs reach a derived limit. Pure.
 //!
-//! A cut deletes messages at all replicas. So a node must not cut a group whose other voters are a majority with more than twice
-//! its memory or disk space: it is *outvoted* there. Any other node keeps its replicas, and cuts the backlog instead. It compares
-//! machines, not loads, so that similar nodes never outvote each other.
+//! A cut deletes messages at all replicas. So a node must not cut a group in which a majority of the voters has more than twice
+//! its memory or disk space. The node is *outvoted* in such a group, and gives up its replica. A node that is not outvoted keeps
+//! its replicas, and cuts the backlog instead. The comparison uses the sizes of the machines, not their loads, so that similar
+//! nodes never outvote each other.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,13 +14,13 @@ use flotte_proto::{Measure, NodeSize};
 
 use super::fitting::SMALL_BYTES;
 
-/// The sizes that the members have last reported. `None` stands for an older version.
+/// The sizes that the members have last reported. `None` stands for a member whose version is too old to report one.
 #[derive(Debug, Default)]
 pub struct Sizes(pub BTreeMap<NodeId, Option<NodeSize>>);
 
 impl Sizes {
-    /// The size that a majority of `voters` has, if that is over twice that of `me`. A member that has never answered counts as
-    /// large, or its restart would cause a cut.
+    /// The size that a majority of `voters` has at least, if that is over twice the size of `me`. A member that has never
+    /// answered counts as large. Otherwise its restart would cause a cut.
     pub fn outvoting(&self, me: NodeId, voters: &[NodeId], measure: Measure) -> Option<u64> {
         let known = voters.iter().chain([&me]).filter_map(|id| *self.0.get(id)?);
         let has_spaces = known.into_iter().all(|size| size.space_bytes > 0);
@@ -34,7 +35,8 @@ impl Sizes {
     }
 }
 
-/// Tells whether `node` is outvoted among `voters` by the budgets for retained messages. These follow the memory, and are replicated.
+/// Tells whether `node` is outvoted among `voters` in memory. It compares their budgets for retained messages, because those
+/// depend on a node's memory and are replicated.
 pub fn has_less_memory(meta: &MetaState, node: NodeId, voters: &[NodeId]) -> bool {
     let budget = |id: &NodeId| meta.members().get(id).map_or(0, |one| one.retained_budget);
     budget(&node) > 0 && outvoting(budget(&node), voters.iter().map(budget)).is_some()
@@ -53,7 +55,8 @@ fn outvoting(own: u64, voters: impl Iterator<Item = u64>) -> Option<u64> {
         .filter(|of_majority| is_larger(*of_majority, own))
 }
 
-/// Chooses the largest `candidates`, until the `held` bytes fit into the limit. Very small ones stay, because they would free nothing.
+/// Chooses the replicas to give up, the largest first, until the `held` bytes fit into the limit. Very small replicas stay,
+/// because they would free almost nothing.
 pub fn to_give_up(mut candidates: Vec<(GroupId, u64)>, mut held: u64, limit: u64) -> Vec<GroupId> {
     let least = SMALL_BYTES.max(limit / 16 / candidates.len().max(1) as u64);
     candidates.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));

@@ -9,33 +9,38 @@ use flotte_proto::{PackRule, SpillRule};
 use super::backlogs::Limits;
 
 const CHUNK_COPIES_MAX: u32 = 1_024;
-/// The memory for the head and the tail of a queue with chunks, while the cluster cannot evict them.
+/// The memory that is planned for the head and the tail of one queue with chunks, at feature levels without evictions.
 pub const QUEUE_MEMORY_BYTES: u64 = 512 << 10;
-/// Parts of the memory limit. From the first on, a leader evicts queues with each entry. From the second on, any node asks for that,
-/// because a group may be idle, or its leader may have more memory.
+/// Fractions of the memory limit. Above `EVICTING`, a leader evicts queues with each entry. Above `ASKING`, any node asks its
+/// groups to evict, because a group may be idle, or its leader may have more memory.
 const EVICTING: f64 = 5.0 / 8.0;
 const ASKING: f64 = 6.0 / 8.0;
-/// Broadcasts are evicted from this part on. A replica derives the same from what a node asks for.
+/// Broadcasts are evicted above this fraction of the memory limit. A replica applies the same factor to the size in a `GiveWay`.
 const BROADCASTING: f64 = EVICTING * 1.4;
-/// They leave some memory unused then. So the disk must be able to hold as many of them as this part of the memory limit.
+/// Evicting broadcasts leaves some memory unused. So it is done only if the disk can hold the broadcasts that fill the memory
+/// limit divided by this number.
 const SPARE_PART: u64 = 4;
-/// They take the disk up to this part of its limit, with what has left their packs.
+/// Evicted broadcasts may fill the disk up to this multiple of its limit. Dead space in packs counts too.
 const FLOODED: f64 = 1.5;
-/// Of what a group may hold, its readers divide this part. Its other queues go to the disk for them.
+/// The readers of a group share its memory divided by this number, for the heads of their queues. Other queues are evicted to
+/// make that room.
 const READERS_PART: u64 = 4;
-/// So many small chunks are joined, once all summaries take this part of the memory limit.
+/// An eviction joins the small chunks at the end of a queue if there are `JOIN_FROM` of them. It does so only while the summaries
+/// of all chunks take more than the memory limit divided by `JOINING_PART`.
 const JOIN_FROM: u32 = 4;
 const JOINING_PART: u64 = 5;
-/// One message may wait for its member for each such part of the free memory.
+/// A shared queue may keep jobs in memory that wait for a particular consumer: one job for each `PASSED_BYTES` of free memory.
 const PASSED_BYTES: u64 = 256;
-/// So many messages may always wait for their members.
+/// This many jobs may wait for particular consumers even without free memory.
 const PASSED_MIN: u64 = 4_096;
-/// But only so many in each lane while evictions cannot keep a group within its memory, because there may be any number of lanes.
+/// While a group is above its size in memory, each lane lets only this many jobs wait for busy consumers. The number is small
+/// because there may be any number of lanes.
 const WAITING_MAX: u32 = 16;
 /// The inflow is an average over about this time.
 const AVERAGED: Duration = Duration::from_secs(60);
 
-/// The rule for the entries that a node writes. A queue is long from `long_copies` unsent copies on; 0 turns chunks off.
+/// The spill rule for the entries that this node writes as a leader. A queue gets its first chunk at `long_copies` unsent copies,
+/// or earlier if memory or disk are getting short. 0 turns chunks off.
 pub fn spill_rule(
     long_copies: u32,
     limits: Limits,
@@ -62,7 +67,8 @@ pub fn spill_rule(
         disk_percent: clamped(limits.disk_bytes / (limits.memory_bytes / 100).max(1)),
         free_mib: clamped(limits.disk_bytes.saturating_sub(held.disk_bytes) >> 20),
         passed_max: clamped((free_bytes / PASSED_BYTES).max(PASSED_MIN)),
-        // A window of long topics or properties must not cause a cut for memory.
+        // This bounds the head of a session. Otherwise loading a window of messages with long topics or properties could cause a
+        // cut for memory.
         head_kib: clamped((free_bytes / 4) >> 10),
         packs: None,
     }
@@ -79,18 +85,23 @@ pub struct GroupMemory {
 }
 
 impl GroupMemory {
-    /// The rule for the group's entries until the next measurement. Its sizes are absolute, so they hold in any burst.
-    /// `now` is what the group holds: each entry would repeat a search for more than it can evict.
+    /// The pack rule for the group's entries until the next measurement. Its sizes are absolute, so they also hold during a
+    /// burst.
+    ///
+    /// `now` is what the group holds at this moment. The rule allows at least the memory that no eviction can free. Otherwise
+    /// each entry would search the queues again, in vain.
     pub fn pack_rule(self, now: BacklogSum) -> PackRule {
         let Self { limits, held, .. } = self;
-        // A cut of chunks makes room for later ones. Otherwise the oldest broadcasts would stay on disk, and newer ones would be dropped.
+        // Existing chunks count as free space, because a cut can drop them to make room for later ones. Otherwise the oldest
+        // broadcasts would stay on disk, and newer ones would be dropped.
         let taken_bytes =
             (held.disk_bytes).saturating_sub(BacklogSum::counted(held.chunks.file_bytes));
         let percent_beside = |taken_bytes: u64| {
             let free_bytes = limits.disk_bytes.saturating_sub(taken_bytes);
             clamped(free_bytes / (limits.memory_bytes / SPARE_PART / 100).max(1))
         };
-        // A small group must not write many small packs, or starve its readers, for the sake of a large one.
+        // Each group gets a minimum of memory. Otherwise a large group would force a small one to write many small packs, and
+        // leave its readers no memory.
         let least = self.limit(EVICTING) / 4 / self.groups.max(1) as u64;
         let readers_bytes = (self.share(EVICTING) / READERS_PART).max(least / 4 * 3);
         let least = least.max(staying_bytes(now) + readers_bytes);
@@ -108,7 +119,8 @@ impl GroupMemory {
         }
     }
 
-    /// A flood of broadcasts writes packs faster than cuts free them, so their size has a bound that holds between two measurements.
+    /// The size of the group's packs at which it stops evicting broadcasts. A flood of broadcasts writes packs faster than cuts
+    /// free them, so this bound must hold between two measurements.
     fn packs_max_bytes(self) -> u64 {
         let Self { limits, held, .. } = self;
         let waste_bytes = (held.chunks.pack_bytes).saturating_sub(held.chunks.packed_bytes);
@@ -119,7 +131,8 @@ impl GroupMemory {
         self.own.chunks.pack_bytes.saturating_add(own_part)
     }
 
-    /// The resident bytes to which this node asks the group to shrink, if it must.
+    /// The resident bytes to which this node asks the group to shrink. `None` if the node has enough memory, or the group cannot
+    /// shrink.
     pub fn asked_bytes(self) -> Option<u64> {
         let is_short = self.held.memory_bytes > self.limit(ASKING);
         let (own, bytes) = (self.own, self.share(EVICTING));
@@ -128,8 +141,8 @@ impl GroupMemory {
         (is_short && can_shrink).then_some(bytes)
     }
 
-    /// The resident bytes of the group at which the node reaches a part of its limit. Free memory is divided equally, and an excess
-    /// in proportion.
+    /// The resident bytes that the group may hold if the node is to use the fraction `part` of its memory limit. The groups
+    /// divide free memory equally. If the node uses more than that fraction, each group shrinks in proportion to its size.
     fn share(self, part: f64) -> u64 {
         let (limit, own) = (self.limit(part), self.own.resident_bytes);
         let Some(free) = limit.checked_sub(self.held.memory_bytes) else {
@@ -140,14 +153,15 @@ impl GroupMemory {
         own.saturating_add(free / self.groups.max(1) as u64)
     }
 
-    /// The summaries of chunks cannot be evicted. So the part applies to what they leave.
+    /// The fraction `part` of the memory limit, in bytes. The summaries of chunks cannot be evicted, so they count in full, and
+    /// the fraction applies only to the rest of the limit.
     fn limit(self, part: f64) -> u64 {
         let summaries = self.held.chunks.memory_bytes.min(self.limits.memory_bytes);
         summaries + ((self.limits.memory_bytes - summaries) as f64 * part) as u64
     }
 }
 
-/// What the last eviction has left, and a margin.
+/// The resident bytes that the last eviction could not free or has deferred, plus a margin.
 fn staying_bytes(held: BacklogSum) -> u64 {
     let bytes = held.pinned_bytes + held.deferred_bytes;
     bytes + bytes / 16
@@ -157,7 +171,7 @@ fn clamped(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// The size of the backlogs at which the summaries of their chunks take a quarter of a node's memory.
+/// The size of the backlogs on disk at which the summaries of their chunks would take a quarter of `memory_bytes`.
 pub fn disk_bytes_max(held: BacklogSum, memory_bytes: u64) -> u64 {
     let part = held.chunks.memory_bytes as f64 / (memory_bytes / 4).max(1) as f64;
     // A few chunks say little about the size of later ones.
@@ -178,7 +192,7 @@ pub struct Inflow {
 }
 
 impl Inflow {
-    /// Takes the bytes that have come since the previous call. The average begins with the first of them.
+    /// Adds the bytes that have arrived since the previous call. Idle time before the first bytes does not count in the average.
     pub fn handle(&mut self, bytes: u64, now: Instant) {
         let passed = self
             .measured

@@ -19,8 +19,9 @@ struct WholeQueue {
 }
 
 impl WholeQueues {
-    /// `local` has some of the cluster's `groups`. A lane in another group counts like the smallest local one: publishers are spread
-    /// evenly over the lanes, unless they are few.
+    /// `local` has the sizes of the groups at this node, and `groups` is the number of groups in the cluster. A lane in any other
+    /// group is assumed to be as large as the smallest local one, because publishers are spread evenly over the lanes, unless
+    /// they are few.
     pub fn of(local: &BTreeMap<GroupId, QueueSizes>, groups: usize) -> Self {
         let mut all: BTreeMap<Bytes, WholeQueue> = BTreeMap::new();
         for (group, sizes) in local {
@@ -48,7 +49,8 @@ impl WholeQueues {
         sizes
     }
 
-    /// What `wanted` means for the lanes in one group. Small queues need no bound yet.
+    /// Converts the sizes in `wanted`, which apply to whole queues, into bounds for their lanes in one group. Only a queue above
+    /// half of the stop size gets a bound.
     pub fn bounds(&self, group: GroupId, wanted: &GiveWay) -> Vec<LaneBound> {
         let bound = |queue: &WholeQueue| {
             let spared = wanted.connected_bytes * u64::from(queue.is_connected());
@@ -74,7 +76,7 @@ impl WholeQueue {
         self.sizes.iter().sum()
     }
 
-    /// The largest lane is cut first.
+    /// Tells whether the queue may drop old copies. Its largest local lane decides, because that lane is cut first.
     fn yields(&self) -> bool {
         let largest = self.local.values().max_by_key(|lane| lane.bytes);
         largest.is_some_and(|lane| lane.yields)
@@ -84,7 +86,8 @@ impl WholeQueue {
         self.local.values().any(|lane| lane.is_connected)
     }
 
-    /// The limit for each lane at which all lanes together have this size.
+    /// The cap on each lane at which all lanes together have `whole_bytes`. Lanes below the cap leave their unused share to the
+    /// larger ones.
     fn lane_bytes(&self, mut whole_bytes: u64) -> u64 {
         let count = self.sizes.len() as u64;
         for (size, lanes) in self.sizes.iter().zip((1..=count).rev()) {

@@ -62,7 +62,7 @@ pub enum EndCause {
 }
 
 impl<'a> Backlog<'a> {
-    /// Returns these figures for a queue that evictions reach.
+    /// Returns these figures for a queue that can be evicted. It counts as on the disk unless it has many broadcasts in memory.
     pub(super) fn evictable(self, queue: &Queue) -> Self {
         Self {
             is_on_disk: queue.broadcasts_in_memory() == 0,

@@ -7,21 +7,22 @@ use super::ChunkSum;
 /// What the queues of some groups hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BacklogSum {
-    /// Those in memory.
+    /// The number of copies in memory. Copies in chunks do not count.
     pub copies: u64,
     pub memory_bytes: u64,
     /// The memory if all payloads were in files.
     pub least_memory_bytes: u64,
-    /// An estimate of the memory without the chunks, which is the same at all replicas. Evictions go by it.
+    /// An estimate of the memory without the summaries of chunks. It is the same at all replicas, so evictions are decided by it.
     pub resident_bytes: u64,
     /// The part of `resident_bytes` that cannot go to the disk, as far as the last eviction has found.
     pub pinned_bytes: u64,
-    /// The broadcasts that it has left for a worse shortage.
+    /// The part of `resident_bytes` in broadcasts that the last eviction has left in memory until the shortage gets worse.
     pub deferred_bytes: u64,
-    /// The size in a snapshot, plus what the chunks count.
+    /// The size of the queues in a snapshot, plus the part of the chunks that counts against the disk limit.
     pub disk_bytes: u64,
     pub chunks: ChunkSum,
-    /// It rises by what each new copy would add to `disk_bytes` in a long queue. An installed snapshot resets it.
+    /// A running total of the traffic. Each new copy adds the amount by which it would raise `disk_bytes` in a long queue. An
+    /// installed snapshot resets it.
     pub inflow_bytes: u64,
     /// A backup is being restored.
     pub is_restoring: bool,
@@ -33,7 +34,8 @@ impl BacklogSum {
     /// The size of a copy in a snapshot.
     pub const COPY_DISK_BYTES: u64 = 8;
 
-    /// What chunks of this size count against the disk limit. They are not copied into each snapshot, so they need less spare space.
+    /// How much chunks of this size count against the disk limit. They count half: they are not copied into each snapshot, so
+    /// they need less spare space.
     pub fn counted(chunk_bytes: u64) -> u64 {
         chunk_bytes / 2
     }
@@ -45,7 +47,8 @@ impl BacklogSum {
             + self.chunks.memory_bytes / 5
     }
 
-    /// This sum, if all that can go to the disk were there. Only that memory is a reason to drop or refuse messages.
+    /// This sum as it would be if everything evictable were on the disk. Only the memory that remains is a reason to drop or
+    /// refuse messages.
     pub fn evicted(self) -> Self {
         let evictable = self.resident_bytes.saturating_sub(self.pinned_bytes) as f64;
         let of_copies = self.memory_bytes.saturating_sub(self.chunks.memory_bytes) as f64;

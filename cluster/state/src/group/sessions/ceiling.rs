@@ -15,7 +15,7 @@ use super::queue::{Queue, is_broadcast};
 use super::{BacklogSum, Counts, Session, SessionNo, Sessions, Stored, Sums};
 use crate::group::{QueueOwner, QueueRules};
 
-/// How long a stop lasts. Its node repeats it, so the stop of a dead node ends by itself.
+/// How long a stop lasts. A node repeats its stop for as long as it needs it. So the stop of a dead node ends by itself.
 const STOP_MS: u64 = 5_000;
 /// The most copies that one command drops, because a replica does nothing else meanwhile.
 const TRIMMED_MAX: usize = 200_000;
@@ -23,9 +23,9 @@ const TRIMMED_MAX: usize = 200_000;
 /// The sizes of the largest queues, in some [`Measure`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Largest {
-    /// Among the queues that may drop old copies.
+    /// The largest of the queues that may drop old copies.
     pub yielding: u64,
-    /// Among the others: their policy forbids it, or all their copies may have been sent.
+    /// The largest of the other queues. Their overflow policy forbids the drop, or all their copies may have been sent.
     pub keeping: u64,
     /// How many queues hold messages.
     pub queues: u64,
@@ -37,7 +37,7 @@ impl Largest {
         self.yielding.max(self.keeping)
     }
 
-    /// The largest among the queues of both.
+    /// Combines the figures of two sets of queues.
     pub fn and(self, other: Self) -> Self {
         Self {
             yielding: self.yielding.max(other.yielding),
@@ -62,19 +62,20 @@ impl Largest {
 pub struct QueueSizes {
     pub offline: Largest,
     pub connected: Largest,
-    /// The lanes that count together with those in other groups. The other fields leave them out.
+    /// The lanes of shared queues and sinks. Each counts as one queue with its lanes in other groups, so `offline` and
+    /// `connected` leave them out.
     pub lanes: Vec<LaneSize>,
-    /// Only for [`Measure::Whole`].
+    /// Filled only for [`Measure::Whole`].
     pub broadcasts: Broadcasts,
 }
 
 /// The broadcasts that the queues of a group have on the disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Broadcasts {
-    /// The largest parts of single queues.
+    /// The most broadcast bytes in a single queue, without and with a connected reader.
     pub offline: Largest,
     pub connected: Largest,
-    /// All parts together.
+    /// The broadcast bytes of all queues together.
     pub bytes: u64,
 }
 
@@ -133,16 +134,16 @@ impl Broadcasts {
     }
 }
 
-/// A queue, as a shortage sees it.
+/// A queue that a shortage may cut or stop, with the facts that decide that.
 pub(super) struct Candidate<'a> {
     /// The client id, or the shared subscription.
     pub name: &'a [u8],
     /// For a lane: the name that all lanes of its queue have in common.
     pub lane_of: Option<&'a [u8]>,
     pub queue: &'a Queue,
-    /// A shared queue always counts by itself, also if absent sessions get the same messages.
+    /// This is a shared queue. Its messages never count as broadcasts, even if offline sessions get them too.
     pub is_shared: bool,
-    /// Of its memory, only a broadcast may have to stay.
+    /// Evictions can write the queue to the disk. Only its broadcasts may have to stay in memory.
     pub is_evictable: bool,
     /// The queue may drop old copies.
     pub yields: bool,
@@ -166,15 +167,15 @@ impl Candidate<'_> {
     }
 }
 
-/// From which size on a queue must not grow. The default has no such size.
+/// The sizes at which a queue must stop growing. The default stops no queue.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ceiling {
     offline: Bounds,
-    /// Never below `offline`.
+    /// The bounds for queues with a connected reader. They are never below `offline`.
     connected: Bounds,
-    /// Evictions keep the queues within the memory.
+    /// Evictions keep the queues within the memory limit. So a shortage of memory stops only broadcasts.
     evicts: bool,
-    /// So many queues get the message that it may be too large for the disk.
+    /// The current message goes to so many queues that its copies may be too large for the disk.
     is_for_broadcast: bool,
     /// A stop for the disk limits the bytes of a queue. Before feature level 11, it limits its messages.
     limits_bytes: bool,
@@ -185,7 +186,7 @@ pub struct Ceiling {
 #[derive(Debug, Clone, Copy, Default)]
 struct Bounds {
     whole_bytes: Option<u64>,
-    /// The same for the broadcasts that a queue has on the disk.
+    /// Like `whole_bytes`, but it counts only the broadcasts that a queue has on the disk.
     broadcast_bytes: Option<u64>,
     resident_bytes: Option<u64>,
     copies: Option<u64>,
@@ -224,8 +225,9 @@ impl Ceiling {
         self
     }
 
-    /// Lets the next broadcast replace an older one, if a shortage stops the broadcasts of a queue with "drop-old". The queue's own
-    /// limits would take its oldest message of any kind. Returns the ceiling that is left for it.
+    /// Drops old broadcasts to make room for a new one, if a shortage stops the broadcasts of a queue with "drop-old". The
+    /// ordinary overflow is not used for that, because it would drop the oldest message of any kind. Returns the ceiling that
+    /// still applies to the new message.
     pub(super) fn make_room(
         mut self,
         session: &mut Session,
@@ -255,14 +257,16 @@ impl Ceiling {
         self
     }
 
-    /// The most that a queue may have of broadcasts on the disk, if this message is one.
+    /// The most bytes of broadcasts that the session's queue may have on the disk. `None` if there is no such stop, or if
+    /// `message` is no broadcast.
     pub(super) fn broadcasts_max(self, session: &Session, message: &Stored) -> Option<u64> {
         let offline = (self.offline.broadcast_bytes).filter(|_| message.is_broadcast())?;
         let connected = (self.connected.broadcast_bytes).filter(|_| session.has_reader());
         Some(connected.unwrap_or(offline))
     }
 
-    /// The limits for the next message, which has `bytes`. A queue that must not grow counts as full, so its overflow policy applies.
+    /// Lowers a queue's `limits` for its next message, whose size is `bytes`. A queue that must not grow then counts as full, so
+    /// its overflow policy applies.
     pub(super) fn narrow(
         self,
         mut limits: QueueLimits,
@@ -277,7 +281,7 @@ impl Ceiling {
         };
         let stops_for_disk = holds(&|bounds| bounds.stops_for_disk(queue));
         if stops_for_disk && self.limits_bytes {
-            // A limit on messages would let each small one push out a large one.
+            // Limit the bytes. With a limit on the number of messages, each small message could push out a large one.
             limits.bytes = limits.bytes.min(queue.counted().bytes.max(bytes));
             return limits;
         }
@@ -340,7 +344,7 @@ pub(super) struct Cut {
     pub measure: Measure,
     pub copies_left: usize,
     pub now_ms: u64,
-    /// As in [`Ceiling`].
+    /// The group evicts queues, as in [`Ceiling`].
     pub evicts: bool,
 }
 
@@ -458,7 +462,7 @@ impl Sessions {
                 copies: is_over.then(|| copies_max / self.queue_count().max(1) as u64),
             }
         };
-        // In a burst, the queues of connected clients share an eighth more.
+        // In a burst, the queues of connected clients stop later: their bound on the group's copies is an eighth higher.
         let spare = match self.level >= FeatureLevel::FLOWING_QUEUES {
             true => self.copies_max / 8,
             false => 0,
@@ -512,7 +516,8 @@ impl Sessions {
             now_ms,
             evicts: self.evicts(),
         };
-        // A packed chunk goes whole, so its queue may lose too much. The next queues then lose that much less.
+        // A packed chunk is dropped whole, so its queue may lose too much. `credit` is that excess: the next queue loses that
+        // much less.
         let (mut credit, evicts) = (0, cut.evicts);
         for (_, yielding, bytes) in self.yielding_above(asked) {
             cut.bytes = bytes + credit;
@@ -541,7 +546,8 @@ impl Sessions {
         }
     }
 
-    /// The queues to cut, each with its size before and after. Slots differ between replicas, so names order equal queues.
+    /// The queues to cut, the largest first, each with its size before and after. Queues of equal size are ordered by name,
+    /// because the slots of sessions differ between replicas.
     fn yielding_above(&self, asked: &GiveWay) -> Vec<(Reverse<u64>, Yielding, u64)> {
         let sizes = |one: Candidate<'_>| {
             let spared = asked.connected_bytes * u64::from(one.is_connected);
@@ -576,7 +582,7 @@ impl Sessions {
         owner: QueueOwner<'_>,
         rules: &QueueRules,
     ) {
-        // Look first: a change copies a session that a snapshot still holds.
+        // Check before `get_mut`, which copies the session if a snapshot still holds it.
         if let Some(limits) = self.limits_to_change(number, owner, rules)
             && let Some(session) = self.all.get_mut(number.0)
         {
@@ -586,7 +592,7 @@ impl Sessions {
         }
     }
 
-    /// The limits that the rules give a session, unless it has them.
+    /// The limits that the rules give a session. `None` if the session already has these limits.
     pub(in crate::group) fn limits_to_change(
         &self,
         number: SessionNo,
@@ -624,12 +630,12 @@ impl Sessions {
 }
 
 impl Session {
-    /// A shortage spares the lane of a sink as it spares a connected client.
+    /// Tells whether the queue counts as connected in a shortage. The lane of a sink always does.
     pub(super) fn has_reader(&self) -> bool {
         self.is_connected || LaneId::fits(&self.client)
     }
 
-    /// Tells whether its next message will probably stay for long.
+    /// Tells whether the session's next message will probably stay in the queue for long.
     pub(super) fn has_backlog(&self) -> bool {
         !self.is_connected || self.queue.len() > self.limits.window
     }
