@@ -35,7 +35,7 @@ image:
 
 # The requests let three nodes fit on one small machine: raise them to what your nodes use.
 # No CPU limit: throttling delays heartbeats, and the node would be declared Down.
-# Backlogs may take about 3/8 of the memory limit. An hour of 1,000 small messages a second needs 1.1 GiB.
+# The default limits of a node follow the memory limit. Long backlogs go to the disk, so `persistence.size` limits them.
 resources:
   requests:
     cpu: 250m
