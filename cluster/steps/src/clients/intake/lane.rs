@@ -36,11 +36,12 @@ pub struct Job<C> {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LaneTerms {
-    /// The most credit.
+    /// The highest credit that the lane can get.
     pub window: u32,
-    /// Set for one lane of each subscription.
+    /// This is the lane in the home group. Each subscription has exactly one.
     pub is_home: bool,
-    /// The lane must learn of each take. The home group of added lanes lets those go on once its jobs are sent.
+    /// The lane must learn of each take. The home group needs that after lanes were added: it opens them once its old jobs are
+    /// sent.
     pub reports_takes: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,
@@ -76,7 +77,7 @@ struct Waiting<C> {
     came_ms: u64,
 }
 
-/// The window of the member in the lane bounds all lists.
+/// One lane, as a connection sees it. The member's window in the lane bounds the length of all its lists.
 #[derive(Debug)]
 pub(super) struct Lane<K, C> {
     pub key: K,
@@ -92,7 +93,8 @@ pub(super) struct Lane<K, C> {
     /// The jobs in `committing` below this number may be sent.
     confirmed_end: u64,
     moving: usize,
-    /// This many of the moving jobs must arrive before a job of a lower QoS is sent. The last of them is an ordered one.
+    /// This many of the moving jobs must arrive in the session before a job of a lower QoS is sent. The last of them must keep
+    /// its order.
     moving_ahead: usize,
     /// Since when the reservations have made no progress.
     reserved_ms: u64,
@@ -144,7 +146,8 @@ impl<K, C> Lane<K, C> {
         Some(now_ms.saturating_sub(self.waiting.front()?.came_ms))
     }
 
-    /// A lane without a quorum must not hold the capacity that the other lanes need.
+    /// The places that this lane has reserved. A hanging lane counts none: without a quorum, it must not hold capacity that the
+    /// other lanes need.
     pub fn reserved(&self, now_ms: u64) -> usize {
         if self.hangs(now_ms) {
             0
@@ -195,7 +198,8 @@ impl<K, C> Lane<K, C> {
         Some(job)
     }
 
-    /// A job of a lower QoS waits with the reserved ones, to keep the order.
+    /// Tells whether a taken job must wait for the commit of its take. A job of a lower QoS waits too if reserved jobs are before
+    /// it, to keep the order.
     pub fn must_commit(&self, job: &Job<C>) -> bool {
         job.way == Way::Committed || !self.committing.is_empty()
     }
@@ -289,7 +293,7 @@ impl LaneTerms {
 }
 
 impl Way {
-    /// `exact` is the way of QoS 2 to this session.
+    /// How this copy reaches the client. `exact` is the way that QoS 2 jobs take to this session.
     pub fn of(copy: &QueuedCopy, exact: Way) -> Way {
         match copy.qos {
             _ if copy.is_repeated => Way::Repeated,

@@ -1,22 +1,24 @@
 //! How many jobs a connection holds at most, if its client would accept more. Most clients accept 65,535, and then work on one at a
-//! time. So a connection gets one window for each subscription, with all lanes as one. A fast one gets half of that, and what it does
-//! in 0.25 s. So the limit rises as soon as the first window is used.
+//! time. So the limit is one window for each subscription, however many lanes it has. A fast connection may hold half of that,
+//! plus the jobs that it takes in 0.25 s. So the limit begins to rise once the connection takes more than one window in 0.5 s.
 //!
-//! A client may wait for a batch that is larger than the limit. It then falls silent, until a timer makes it acknowledge all its jobs at
-//! once. From then on it gets one window for each lane. A slow client is silent too, but completes its jobs one by one.
+//! A client may wait for a batch that is larger than the limit. It then falls silent, until a timer makes it acknowledge all its
+//! jobs at once. From then on, its limit is one window for each lane. A slow client is silent too, but it completes its jobs one
+//! by one, so its limit stays.
 
 use super::LaneTerms;
 
 const PERIOD_MS: u64 = 500;
-/// After shorter pauses, a client completes so many windows in a period that its limit rises anyway.
+/// The shortest pause that counts as waiting for a batch. With shorter pauses, a client completes so many windows in a period
+/// that its limit rises anyway.
 const PAUSE_MS_MIN: u64 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct JobLimit {
-    /// The sum of the windows of the subscriptions, and the same with all lanes of those below QoS 2.
+    /// `floor` is the sum of one window for each subscription. `ceiling` has one window for each lane instead, except at QoS 2.
     floor: usize,
     ceiling: usize,
-    /// The client may wait for a larger batch before it acknowledges.
+    /// The client seems to wait for a larger batch before it acknowledges, so its limit is `ceiling`.
     is_lifted: bool,
     /// The number of the period of the last take, and the takes in it and in the period before it.
     period: u64,
@@ -92,7 +94,8 @@ impl JobLimit {
         }
     }
 
-    /// The connection has taken nothing for long. Its client may wait for a batch without a timer.
+    /// Call it when the connection has taken no job for a long time. Its client may be waiting for a larger batch, and have no
+    /// timer that ends the wait.
     pub fn handle_silence(&mut self) {
         self.is_lifted |= self.jobs >= self.floor && self.ceiling > self.floor;
     }

@@ -1,10 +1,10 @@
 //! The jobs that the lanes of shared queues have assigned to one connection, and that its node has not *taken* yet.
-//! **A job is a worker's only when it can be sent at once.**
+//! **A job belongs to a consumer only when it can be sent at once.**
 //!
 //! 1. The node takes jobs only into the connection's *capacity*, in the order of their arrival.
-//! 2. If a job has waited for a tick, all untaken jobs of its lane go back, and the lane's *credit* becomes 0.
-//! 3. A take uses one credit. Each place that becomes free gives one to the lane with the least. A tick that finds unused capacity
-//!    raises all lanes to it.
+//! 2. If a job has waited for `TICK_MS`, all untaken jobs of its lane go back, and the lane's *credit* becomes 0.
+//! 3. A take uses one credit. Each place that becomes free gives one credit to the lane that has the least. Every `TICK_MS`, the
+//!    credit of all lanes is raised to the unused capacity.
 //! 4. At QoS 2, a take is committed before the job is sent. Until then it *reserves* its place.
 //! 5. If the member's rights change, all untaken jobs go back. A lane gets credit again when it knows the new rights.
 
@@ -19,12 +19,13 @@ pub use lane::{Job, LaneTerms, Report, Way};
 use limit::JobLimit;
 pub use turns::Turns;
 
-/// How long a job waits at a busy connection.
+/// How long a job waits at a busy connection before it goes back to its lane.
 pub const TICK_MS: u64 = 25;
-/// A connection that takes nothing for this long hangs. So does a lane that confirms nothing.
+/// A connection counts as hanging if it takes no job for this long. So does a lane that confirms no reservation for this long.
 const HANG_MS: u64 = 5_000;
 
-/// Without credit, a deferred job comes back at once if all members are busy. So it waits longer.
+/// How long a job waits at a busy connection while lanes have no credit. It is longer than `TICK_MS`, because without credit a
+/// returned job is assigned again at once, even if all members are busy.
 const DEFER_MS: u64 = 250;
 
 /// The state of a connection's output.
@@ -43,18 +44,18 @@ pub struct Window {
 #[derive(Debug)]
 pub struct Intake<K, C> {
     lanes: Vec<Lane<K, C>>,
-    /// The lanes understand reports. Below that feature level, their windows alone limit the jobs.
+    /// The lanes understand reports of credit. Below the feature level for that, only their windows limit the jobs.
     pub has_credit: bool,
     limit: JobLimit,
     arrivals: u64,
-    /// The lane at which the search for the least credit begins.
+    /// The round-robin position: the lane at which the search for the least credit begins.
     turn: usize,
-    /// The capacity without the reservations, and with them, at the last look.
+    /// The free places of the connection at the last `look`. `capacity` is `free` minus the reserved places.
     free: usize,
     capacity: usize,
-    /// The least capacity since the last tick.
+    /// The least capacity since the last `handle_tick`.
     capacity_min: usize,
-    /// The jobs of the client at the last look.
+    /// The jobs that the client had not completed at the last `look`, plus the reserved ones.
     jobs: usize,
     taken_ms: u64,
 }
@@ -87,7 +88,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             .set_lanes(self.lanes.iter().map(|lane| lane.terms));
     }
 
-    /// Forgets lanes with their jobs and reservations. The leave of their member returns those.
+    /// Forgets the lanes that the member has left, with their jobs and reservations. Each lane takes those jobs back when it
+    /// applies the leave.
     pub fn handle_leave(&mut self, has_left: impl Fn(K) -> bool) {
         self.lanes.retain(|lane| !has_left(lane.key));
         self.limit
@@ -109,7 +111,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         }
     }
 
-    /// The session shows the oldest job that moves from this lane.
+    /// The oldest moving job of this lane has arrived in the session's queue, so its reservation ends.
     pub fn handle_arrived(&mut self, key: K, now_ms: u64) {
         if let Some(lane) = self.lane(key) {
             lane.handle_arrived(now_ms);
@@ -130,7 +132,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             .any(|lane| is_meant(lane.key) && lane.reserved(now_ms) > 0)
     }
 
-    /// Tells whether refusals count in this lane. If not, its new jobs go back.
+    /// Tells whether this lane knows the member's current rights. Only then do refusals count in it. Otherwise its new jobs go
+    /// back.
     pub fn knows_rights(&self, key: K) -> bool {
         self.lanes
             .iter()
@@ -148,7 +151,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
     }
 
     pub fn handle_tick(&mut self, now_ms: u64) {
-        // A busy connection has a few free places while its next jobs are on their way.
+        // A busy connection has a few free places while its next jobs are on their way. So its unused capacity is the least since
+        // the last call, not the current one.
         let unused = if self.capacity >= self.jobs {
             self.capacity
         } else {
@@ -189,7 +193,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         None
     }
 
-    /// Returns what a lane must be told. After a give-back, read that lane only from the index of its commit on.
+    /// Returns the next report for a lane. After a give-back, read that lane only from the log index that commits the give-back.
     pub fn poll_report(&mut self, now_ms: u64) -> Option<(K, Report)> {
         self.has_credit.then_some(())?;
         let waiting: usize = self.lanes.iter().map(Lane::waiting).sum();
@@ -199,7 +203,8 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             let is_due = match lane.waited_ms(now_ms) {
                 None => lane.terms.is_paused && lane.credit() > 0 && idle_ms >= HANG_MS,
                 Some(waited_ms) if lane.hangs(now_ms) => waited_ms >= TICK_MS,
-                // A job that has moved counts twice for a moment.
+                // The jobs fit, so they stay. Compare with `free`, not `capacity`: a job that has just moved into the session
+                // counts twice in `capacity` for a moment.
                 Some(_) if waiting <= self.free => false,
                 Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
                 Some(waited_ms) => waited_ms >= TICK_MS || is_stuck,

@@ -1,21 +1,25 @@
 //! A client that stays behind on its own messages never has capacity. Each of those that is sent then gives a job a *turn*: the job is
-//! taken, although it must wait at the connection.
+//! taken, although it must wait at the connection. So each own message is a permit for one take, and jobs do not starve.
 
-/// How long the client's own messages come first. Turns last as long, so a client that hangs gets none.
+/// How long the client's own messages come first, before jobs get permits. Unused permits expire after the same time, so a client
+/// that hangs has none.
 const TURN_MS: u64 = 1_000;
 const DOUBLINGS_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
 pub struct Turns {
-    /// Since when own messages wait, and their progress at the last look.
+    /// Since when the client's own messages have been waiting, and their `progress` at the last poll.
     behind: Option<(u64, u64)>,
     count: usize,
     until_ms: u64,
 }
 
 impl Turns {
-    /// Returns how many jobs may be taken, beside the `unsent` ones. `progress` grows as own messages are sent. One job may wait at
-    /// first, because other workers may be idle. That number doubles with each second.
+    /// Returns how many jobs may be taken now. `unsent` is the number of jobs that are taken, but not sent yet. `progress` grows
+    /// as the client's own messages are sent.
+    ///
+    /// At first only one job may wait at the connection, because other consumers may be idle. That number doubles with each
+    /// second.
     pub fn poll(&mut self, progress: u64, unsent: usize, now_ms: u64) -> usize {
         let (since_ms, known) = self.behind.get_or_insert((now_ms, progress));
         let sent = progress.saturating_sub(std::mem::replace(known, progress));

@@ -11,19 +11,19 @@ use crate::group::sessions::{Sessions, Updates};
 /// What the rounds within the current entry have done.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
-    /// The number of their files.
+    /// The number of files that these rounds have created.
     pub created: u32,
-    /// The last one has freed nothing.
+    /// The last round has freed no memory or has failed, so this entry runs no further one.
     is_futile: bool,
     /// The copies in memory after the last cut.
     cut_copies: u64,
-    /// The round after the entry reports it.
+    /// The error of a failed round. The round at the end of the entry reports it.
     pub failure: Option<io::Error>,
 }
 
 impl Sessions {
-    /// Evicts queues if the next message would find them stopped by the entry's limit of copies, or else cuts them.
-    /// The state stays locked meanwhile.
+    /// Makes room when the group has reached the entry's limit of copies, so that the next message does not find the queues
+    /// stopped. It evicts queues first, and cuts them if that frees too little. The state stays locked meanwhile.
     pub(in crate::group) fn evict_for_burst(
         &mut self,
         (group, index): (GroupId, u64),
@@ -41,7 +41,7 @@ impl Sessions {
             self.paging.burst.is_futile = result.is_err() || self.resident_bytes() >= before;
             self.paging.burst.failure = result.err();
         }
-        // No stop reaches a queue with chunks.
+        // A stop for memory does not apply to a "drop-old" queue with chunks, so only a cut can bound such queues.
         let most = self.paging.burst.cut_copies.max(self.copies_max) + self.copies_max / 4;
         if self.evicts() && self.resident_copies() > most {
             let largest = self.sizes(Measure::Resident).largest(0).yielding;

@@ -1,7 +1,7 @@
 //! Serves clients that acknowledge nothing until they have more messages than their part of the memory holds.
 //!
-//! Their connections ask for more. Each entry *lends* memory to a few of them: their heads double, and stay for that entry. A
-//! connection that comes too late asks again.
+//! The connection of such a client asks for more messages. Each entry *lends* memory to a few of these queues: their heads
+//! double, and that entry does not evict them. A connection that reads its head too late asks again.
 
 use std::collections::BTreeSet;
 

@@ -24,13 +24,13 @@ use super::counts::is_nearly_full;
 use super::queue::{Demand, Room, Size};
 use super::{Session, Sessions};
 
-/// The head of a connected client holds its window. On a nearly full disk, it holds this much of it.
+/// The head of a connected client holds its whole window, as far as the disk limit has room. It may always hold this many bytes.
 const WINDOW_BYTES_MIN: u64 = 8 << 20;
 /// A sink's lane, or a shared queue with a connected member, loads no more once its head has this many unsent bytes.
 pub(super) const AHEAD_BYTES_MAX: u64 = 2 << 20;
 /// The head of a session may always take this much memory.
 const HEAD_MEMORY_MIN: u64 = 512 << 10;
-/// With less room on the disk, expired copies also leave the chunks of connected clients.
+/// If the disk limit leaves less than this, expired copies are also removed from the chunks of connected clients.
 const FREE_MIB_MIN: u32 = 64;
 /// The most unfinished queues that one command names.
 const NAMED_MAX: usize = 16;
@@ -42,18 +42,19 @@ pub(in crate::group) struct Paging {
     pub(super) rule: SpillRule,
     /// The slots of the long queues that the current entry has changed.
     noted: Vec<u32>,
-    /// The queues that a round has left with work. It only speeds up the leader's sweep, so it may differ between replicas.
+    /// The queues for which a round has left work undone. The set only makes the leader's next `DropExpired` name them sooner, so
+    /// it may differ between replicas.
     unfinished: BTreeSet<QueueName>,
     /// The resident bytes that the last eviction could not free, without the parts of readers, or 0 if it has freed enough.
     /// Only this node's own proposals depend on it, so it may differ between replicas.
     pub(super) pinned_bytes: u64,
-    /// Likewise, the broadcasts that it could have evicted.
+    /// The bytes of broadcasts that the last eviction could have evicted, but left in memory. It may differ between replicas too.
     pub(super) deferred_bytes: u64,
     burst: Burst,
     loans: Loans,
 }
 
-/// Slots differ between replicas, so names give the order.
+/// Names a queue. Queues are ordered by name, because the slots of sessions differ between replicas.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum QueueName {
     Session(Arc<[u8]>, u32),
@@ -69,7 +70,8 @@ impl Paging {
         }
     }
 
-    /// Call it when a session ends. Another session may get its slot, but not at all replicas.
+    /// Call it when a session ends. A new session may reuse the slot at some replicas only, so nothing that is noted for the slot
+    /// may stay.
     pub(super) fn forget(&mut self, slot: u32) {
         self.noted.retain(|noted| *noted != slot);
         self.loans.slots.remove(&slot);
@@ -82,7 +84,7 @@ impl Paging {
 }
 
 impl Sessions {
-    /// The command that lets the queues go on which the last rounds have left with work.
+    /// The command that continues the paging which the last rounds have left undone. `None` if there is no such work.
     pub fn unfinished(&self) -> Option<DropExpired> {
         (!self.paging.unfinished.is_empty() || self.has_sparse_packs()).then_some(())?;
         let mut command = DropExpired::default();
@@ -142,7 +144,8 @@ impl Session {
         if LaneId::is_dead(&self.client) && rule.packs.is_none() {
             protected_end = u64::MAX;
         }
-        // A connection remembers sequence numbers, so they change only if room is needed.
+        // Removing expired copies renumbers the later ones, and a connection remembers sequence numbers. So for a connected
+        // client, that happens only if its queue or the disk needs room.
         let may_expire = !self.is_connected
             || is_nearly_full(&self.queue, &self.limits)
             || rule.free_mib < FREE_MIB_MIN;

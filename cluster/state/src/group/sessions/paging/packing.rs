@@ -1,10 +1,11 @@
 //! The end of a round: it keeps a group within its memory, and its packs dense. A *pack* is one file with chunks of many queues.
 //!
-//! 1. If a third of all packs is gone, the rest of the sparsest ones comes back into memory. That frees their files.
+//! 1. If a third of the space in all packs is dead, the remaining chunks of the sparsest packs come back into memory. That frees
+//!    their files.
 //! 2. Above the size in the rule, the queues with the most copies in memory are *evicted* into new packs.
-//! 3. Broadcasts take more space on the disk. They follow only if the rest is still above a second size.
+//! 3. Broadcasts take more space on the disk. They are evicted only if the group is then still above a second size.
 //!
-//! It decides by sizes that are the same at all replicas, so all make the same packs.
+//! Packing decides by sizes that are the same at all replicas, so all replicas make the same packs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -20,14 +21,15 @@ use super::round::{Io, Round};
 use crate::group::sessions::queue::{Chunk, Demand, LiveBytes, Packed, Queue, Room, Size, Stretch};
 use crate::group::sessions::{Sessions, Updates};
 
-/// An eviction frees this part of the allowed size beyond the excess, and at most [`AHEAD_BYTES_MAX`]. So its packs are large.
+/// An eviction frees more than the excess, so that its packs are large. The extra is the allowed size divided by this number, and
+/// at most [`AHEAD_BYTES_MAX`].
 const AHEAD_PART: u64 = 8;
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
-/// The same part for broadcasts.
+/// The same divisor for an eviction of broadcasts.
 const BROADCASTS_AHEAD_PART: u64 = 16;
 /// A queue with a reader counts as this many times smaller, because it will need its copies soon.
 const READER_WEIGHT: u64 = 4;
-/// The most that one round writes, and that it reads from sparse packs. Both count in full packs.
+/// The most that one round writes, and the most that it reads from sparse packs. The unit of both is the size of a full pack.
 const WRITTEN_MAX: u64 = 32;
 const UNPACKED_MAX: u64 = 2;
 
@@ -36,18 +38,18 @@ pub(super) struct Packing {
     stage: Stage,
     /// The chunks that come back into memory, the next one last.
     wanted: Vec<(QueueName, Arc<Chunk>)>,
-    /// The disk has been told of them.
+    /// The first read has already announced the other `wanted` chunks to the disk.
     is_reading: bool,
-    /// The queue whose small chunks are wanted. It is evicted next.
+    /// The queue whose small chunks are being read for a join. It is evicted next.
     joining: Option<QueueName>,
     /// What is left to encode of the current queue, the next one last.
     planned: Vec<(QueueName, Stretch)>,
     pack: OpenPack,
     written_bytes: u64,
-    /// The part of one reader, and what all keep within theirs.
+    /// The memory that one reader may keep, and the memory that all readers together keep within their parts.
     reader_bytes: u64,
     read_bytes: u64,
-    /// The queues with broadcasts that were left in memory, until their turn has come.
+    /// The queues whose broadcasts were left in memory. They are evicted only after all other queues.
     deferred: Largest,
     takes_broadcasts: bool,
 }
@@ -64,7 +66,7 @@ enum Stage {
     Ended,
 }
 
-/// Encoded stretches. They stay in their queues until the pack has its name, which holds its hash.
+/// The pack that is being filled. Its stretches stay in their queues until it is complete, because its name holds its hash.
 #[derive(Debug, Default)]
 struct OpenPack {
     data: Vec<u8>,
@@ -80,8 +82,8 @@ impl Sessions {
         self.paging.rule.packs.is_some_and(is_over) || self.has_sparse_packs()
     }
 
-    /// What the queues may load now. Loads end below the size that an eviction leaves, so that they cause no further one.
-    /// `reader_bytes` keeps the part of one reader for the next calls.
+    /// How much the queues may load now. Loads stop below the size that an eviction leaves, so that they cause no further
+    /// eviction. `reader_bytes` caches the part of one reader for the next calls.
     pub(in crate::group::sessions) fn room(&self, reader_bytes: &mut Option<u64>) -> Room {
         let Some(packs) = self.paging.rule.packs else {
             return Room::ANY;
@@ -99,7 +101,8 @@ impl Sessions {
         }
     }
 
-    /// The resident bytes above which a round evicts before it serves its next queue. Outcomes may have made it load any amount.
+    /// The resident bytes above which a round evicts before it serves its next queue. That is needed because loads for reported
+    /// outcomes ignore the memory limit.
     pub(super) fn interruption_bytes(&self) -> u64 {
         self.paging.rule.packs.map_or(u64::MAX, |packs| {
             (packs.resident_bytes.max(self.resident_bytes())).saturating_add(ahead_bytes(packs))
@@ -110,7 +113,7 @@ impl Sessions {
         packs.readers_bytes / (self.sums.readers + self.shares.readers()).max(1)
     }
 
-    /// Tells whether packs waste disk space, and the memory has room to mend that.
+    /// Tells whether packs waste so much disk space that they should be compacted, and the memory has room for that.
     pub(super) fn has_sparse_packs(&self) -> bool {
         let sum = self.counts.stored.chunks;
         sum.pack_bytes * 2 > sum.packed_bytes * 3 + 2 * self.full_pack_bytes()
@@ -144,7 +147,7 @@ impl Sessions {
             } else if let Some((name, stretch)) = packing.planned.pop() {
                 if let Some((queue, _)) = self.queue_of(&name, round.now_ms) {
                     let (data, summary) = queue.encode(&stretch, round.rule, round.now_ms)?;
-                    // A buffer that grows would leave blocks of many sizes in the allocator.
+                    // Reserve the full size at once. A buffer that grows would leave blocks of many sizes in the allocator.
                     if packing.pack.data.is_empty() {
                         packing.pack.data.reserve(self.full_pack_bytes() as usize);
                     }
@@ -291,7 +294,7 @@ impl Sessions {
                 found.extend(chunks);
             }
         }
-        // Slots differ between replicas. The sort is stable, so the chunks of a queue keep their order.
+        // Sort by name, because slots differ between replicas. The sort is stable, so the chunks of a queue keep their order.
         found.sort_by(|(one, _), (other, _)| one.cmp(other));
         found
     }

@@ -1,8 +1,9 @@
 //! The broadcasts in one queue. In memory, all queues share such a message. On the disk, each has its own copy, so many short queues
 //! can fill it. A shortage that broadcasts have caused therefore drops broadcasts, and spares other backlogs.
 //!
-//! A cut drops a chunk whole, and with it any other messages there. So a chunk counts as broadcasts only if it has few others, or none
-//! in a queue with a backlog of its own. That depends only on what the queue holds at the time of the cut.
+//! A cut drops a chunk whole, and with it any other messages in that chunk. So a chunk counts as broadcasts only if it has few
+//! other messages. In a queue with a backlog of its own, the chunk must have none. This depends only on what the queue holds at
+//! the time of the cut.
 
 use flotte_proto::{Measure, SpillRule};
 
@@ -11,15 +12,15 @@ use super::{Chunk, HOLDERS_MAX, Queue, QueueEntry};
 use crate::group::sessions::ceiling::Cut;
 use crate::group::sessions::{Counts, Stored};
 
-/// So many copies of a run tell whether it holds broadcasts.
+/// The number of copies that are sampled from each run to estimate how many broadcasts it holds.
 const SAMPLES: usize = 8;
-/// Other messages may be this part of a chunk of broadcasts.
+/// A chunk still counts as broadcasts if other messages take at most its size divided by this number.
 const OTHER_PART: u64 = 8;
 /// A queue has a backlog of its own if its other chunks have this size.
 const OWN_BACKLOG_BYTES: u64 = 256 << 10;
-/// A backlog is long if it has this many times the copies that it holds in memory.
+/// A backlog is long if the queue has over this many times as many copies as it holds in memory.
 const LONG_FACTOR: u64 = 16;
-/// A session that holds a message for this long does not keep up.
+/// If a message stays queued for this long, its sessions count as having fallen behind.
 const BEHIND_AFTER_MS: u64 = 10_000;
 
 /// The bytes of those chunks of a queue that may count as broadcasts.
@@ -27,7 +28,7 @@ const BEHIND_AFTER_MS: u64 = 10_000;
 pub(super) struct BroadcastChunks {
     /// The chunks with few other messages or none.
     mostly: u64,
-    /// Those with none.
+    /// The chunks with no other messages.
     only: u64,
 }
 
@@ -52,13 +53,15 @@ impl BroadcastChunks {
     }
 }
 
-/// Tells whether chunks could take more of the disk limit than a message that this many queues share.
+/// Tells whether a message with this many holders could count more against the disk limit in chunks than in memory. Each chunk
+/// has its own copy, and counts half.
 pub fn is_broadcast(holders: u64) -> bool {
     holders > 2
 }
 
-/// Tells whether a message with this many holders gets the mark. That is so if no ordinary chunk would take it. All others count
-/// with their own queues, so that a few backends on one topic do not lose before a larger queue.
+/// Tells whether a message with this many holders is marked as a broadcast. It is if ordinary paging would not put it into a
+/// chunk. Any other message counts with the queues that hold it. So a few backends on one topic do not lose messages before a
+/// larger queue does.
 pub fn needs_mark(message: &Stored, holders: u64, rule: SpillRule) -> bool {
     let is_worth_a_chunk = || {
         let mut cost = Cost::default();
@@ -68,7 +71,8 @@ pub fn needs_mark(message: &Stored, holders: u64, rule: SpillRule) -> bool {
     holders > HOLDERS_MAX || is_broadcast(holders) && !is_worth_a_chunk()
 }
 
-/// A message has no mark if its sessions fell behind only later, or if it is from before feature level 11.
+/// Tells whether an eviction writes a message as a broadcast. A message may still lack the mark if its sessions fell behind only
+/// after it was enqueued, or if it is from before feature level 11.
 pub(super) fn has_become_broadcast(message: &Stored, rule: SpillRule, now_ms: u64) -> bool {
     let has_stayed = message.since_ms() + BEHIND_AFTER_MS <= now_ms;
     message.is_broadcast() || has_stayed && needs_mark(message, message.holders(), rule)
@@ -102,7 +106,8 @@ impl Queue {
         self.counted_of(free)
     }
 
-    /// The memory of a queue that shares many messages with others, or else 0. Only those can be too large for the disk. It takes samples.
+    /// The resident bytes of the whole queue if about a quarter or more of its copies in memory are broadcasts, or else 0. Only
+    /// such a queue can be too large for the disk. The number of broadcasts is estimated from samples.
     pub fn broadcasts_in_memory(&self) -> u64 {
         let runs = (0..=self.tail_number()).map(|number| self.run(number));
         let broadcasts = runs.filter(|run| !run.is_empty()).map(|run| {
@@ -116,7 +121,7 @@ impl Queue {
         self.resident_bytes * u64::from(has_many)
     }
 
-    /// Like [`Queue::trim`], but only for broadcasts. They go in their order, from chunks and from memory, so that the newest stay.
+    /// Like [`Queue::trim`], but only for broadcasts. The oldest are dropped first, whether they are in chunks or in memory.
     pub fn trim_broadcasts(&mut self, cut: &mut Cut, protected_end: u64, counts: &mut Counts) {
         self.drop_expired(cut.now_ms, protected_end, counts);
         let is_wanted = |queue: &Self, cut: &Cut| {
@@ -126,16 +131,18 @@ impl Queue {
             };
             bytes > cut.bytes && cut.copies_left > 0
         };
-        // Dropping a long backlog would free almost no memory.
+        // A long backlog keeps its chunks in a cut for memory, because dropping them would free almost none.
         let is_long = cut.measure == Measure::Resident
             && u64::from(self.undone) > LONG_FACTOR * self.resident_size().copies;
         let has_marks = || self.broadcasts_on_disk() > 0 || self.resident().any(is_marked);
         let may_drop: fn(&QueueEntry) -> bool = match cut.measure {
-            // An enqueue gets here too, so holders must not count: see `drop_oldest_broadcast`.
+            // This also runs during an enqueue, where the number of holders differs between replicas. So only the mark decides:
+            // see `drop_oldest_broadcast`.
             Measure::Whole => is_marked,
             Measure::Resident if is_long => fits_no_chunk,
             Measure::Resident if has_marks() => |copy| is_marked(copy) || is_shared_widely(copy),
-            // The last holders of a message could not tell it from others.
+            // Without marks, any copy may be dropped. Once other queues have dropped a broadcast, its last holders cannot tell it
+            // from other messages.
             Measure::Resident => |_| true,
         };
         let mut from = self.first_free(protected_end);
@@ -156,8 +163,11 @@ impl Queue {
         }
     }
 
-    /// Drops one unsent copy from the head. If most are broadcasts, the others stay. Only the marks decide, because the holders
-    /// of a message change while it is dropped from queue after queue, in an order that differs between replicas.
+    /// Drops the oldest unsent broadcast from the head. If the copy in the middle of the head is no broadcast, the oldest unsent
+    /// copy of any kind is dropped instead.
+    ///
+    /// Only the marks decide, not the number of holders. That number changes while queue after queue drops the message, and
+    /// replicas visit the queues in different orders.
     pub fn drop_oldest_broadcast(&mut self, protected_end: u64, counts: &mut Counts) {
         let (from, before) = (self.first_free(protected_end), self.len());
         let middle = self.copies.get(self.copies.len() / 2);
@@ -169,7 +179,8 @@ impl Queue {
         self.drop_from(from, may_drop, counts, |queue| queue.len() == before);
     }
 
-    /// Drops the oldest chunk of broadcasts, if the others still have `bytes_max`. So a stopped queue keeps the newest ones.
+    /// Drops the oldest chunk of broadcasts, if the remaining ones still reach `bytes_max`. So a stopped queue keeps the newest
+    /// broadcasts.
     pub fn replace_broadcasts(
         &mut self,
         bytes_max: u64,
@@ -202,7 +213,7 @@ fn is_shared_widely(copy: &QueueEntry) -> bool {
     (copy.message.as_ref()).is_some_and(|message| is_broadcast(message.holders()))
 }
 
-/// Too many queues hold it for an ordinary chunk.
+/// Tells whether so many queues hold the message that only an eviction puts it into a chunk.
 fn fits_no_chunk(copy: &QueueEntry) -> bool {
     (copy.message.as_ref()).is_some_and(|message| message.holders() > HOLDERS_MAX)
 }

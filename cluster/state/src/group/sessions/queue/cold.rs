@@ -29,13 +29,15 @@ pub(super) struct Cold {
     pub in_runs: Size,
     /// The part of `in_runs` that payload files cannot take.
     pub resident_bytes: u64,
-    /// The part of `in_chunks` that may have expired. It counts against no limit, so that it displaces nothing.
+    /// The part of `in_chunks` that may have expired. It counts against no limit of the queue, so that it pushes out no valid
+    /// message.
     pub uncounted: Size,
     /// No segment is due before this state time. It only saves a search, so it may differ between replicas.
     pub due_from_ms: u64,
     /// The size to which "drop-old" shrinks the queue at the end of the current entry.
     pub limit: Option<Size>,
-    /// What the current entry has reported about copies behind the head.
+    /// The outcomes that the current entry has reported for copies behind the head. They are recorded once those copies are
+    /// loaded.
     pub outcomes: Vec<(Range<u64>, Fate)>,
     /// The current entry extends the head to this sequence number, whatever the memory is.
     pub wanted_end: u64,
@@ -87,7 +89,7 @@ impl Queue {
         self.has_chunks() || self.parked.is_some()
     }
 
-    /// Tells whether a shortage of memory has made this chunk. Only a reader brings such a chunk back.
+    /// Tells whether an eviction has made this chunk. Such a chunk is loaded into the head only for a reader.
     pub fn is_packed(&self, number: usize) -> bool {
         self.segment(number)
             .is_some_and(|one| one.chunk.packed.is_some())
@@ -229,7 +231,7 @@ impl Queue {
             .as_mut()
             .filter(|_| number == 0 && !rest.is_empty())
         {
-            // The head is short, but the rest may have millions of copies.
+            // Compute the sums from the head, which is short. Adding up the rest could take millions of steps.
             cold.in_runs.copies += rest.len() as u64;
             cold.in_runs.bytes =
                 self.bytes - cold.in_chunks.bytes - self.copies.iter().map(bytes_of).sum::<u64>();
@@ -239,7 +241,8 @@ impl Queue {
         *self.run_mut(number + 1) = rest;
     }
 
-    /// Makes a second chunk from the last copies of the first one. Load the other copies next: until then, these count twice.
+    /// Splits the first chunk: its last `copies` become a second chunk. Load the earlier copies next, because until then the last
+    /// ones count twice.
     pub(super) fn keep_rest_of_first(&mut self, copies: &[ChunkCopy], counts: &mut Counts) {
         let Some(first) = self.segment(0) else { return };
         let rest = first.chunk.rest(copies);

@@ -11,9 +11,10 @@ use crate::group::sessions::counts::{Counts, Dropped};
 
 /// Minimum state time between two scans for expired copies.
 const EXPIRY_PAUSE_MS: u64 = 1_000;
-/// A scan takes linear time, so a queue that is not full delays it by this much per copy.
+/// A scan takes linear time, so a queue that is not full delays its next scan by this much for each copy.
 const EXPIRY_SLACK_MS: u64 = 5;
-/// The delay stops there. Otherwise it would outrun the time in a queue that grows quickly, and no scan would come.
+/// The longest such delay. Without this bound, the delay of a fast-growing queue would grow faster than time passes, and no scan
+/// would ever run.
 const EXPIRY_SLACK_MAX_MS: u64 = 60_000;
 
 impl Queue {
@@ -62,7 +63,8 @@ impl Queue {
         }
     }
 
-    /// An empty queue accepts any message. A message above the byte limit also fits if the others use at most half of the limit.
+    /// Makes room for a message of this size, and tells whether it fits. An empty queue accepts any message. A message above the
+    /// byte limit also fits if the others use at most half of the limit.
     fn free_capacity(
         &mut self,
         bytes: u64,
@@ -77,7 +79,8 @@ impl Queue {
         self.drop_expired(now_ms, protected_end, counts);
         if limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
             if let Some(cold) = &mut self.cold {
-                // The oldest copies may be in a chunk, and no command waits for the disk.
+                // The oldest copies may be in a chunk, and a command must not wait for the disk. So only note the limit here:
+                // paging applies it after the commands of the entry.
                 cold.limit.get_or_insert(Size {
                     copies: limits.messages.into(),
                     bytes: limits.bytes,
@@ -91,7 +94,8 @@ impl Queue {
         self.len() == 0 || !self.is_full_for(bytes, limits)
     }
 
-    /// Tells whether a queue that is full of sent copies takes one more. With "drop-old", the next message replaces that copy.
+    /// Tells whether a queue that is full of sent copies accepts one more, beyond its limit. Only "drop-old" does that, so that
+    /// the client gets the newest message. The next message replaces that copy.
     fn keeps_newest(&self, bytes: u64, limits: &QueueLimits, protected_end: u64) -> bool {
         limits.overflow() == Overflow::DropOld
             && self.end() >= protected_end
@@ -131,8 +135,8 @@ impl Queue {
         run < self.tail_number() || copies.any(|copy| !copy.is_assigned)
     }
 
-    /// Drops the oldest unsent copies up to the next chunk while `is_wanted` says so, except those from a shared queue. That renumbers
-    /// the later copies.
+    /// Drops the oldest unsent copies, up to the next chunk, while `is_wanted` says so. Jobs that a shared queue has assigned to
+    /// this session stay. The drop renumbers the later copies.
     fn drop_oldest(
         &mut self,
         protected_end: u64,
@@ -164,7 +168,7 @@ impl Queue {
             end += 1;
         }
         self.run_mut(run).drain(at..end).for_each(drop);
-        // A drop for memory must free what it counts.
+        // Free the unused slots too. Otherwise a cut for memory would free less than it counts.
         self.run_mut(run).tighten();
         self.shrink();
     }
@@ -195,12 +199,13 @@ impl Queue {
         loop {
             self.drop_oldest(protected_end, counts, |queue| cut.takes_one(queue));
             let number = self.first_free(0).run;
-            // A short memory may never load the first chunk. This queue would then stay the largest, and no cut would reach the others.
+            // While memory is short, the first chunk may never be loaded, so nothing can be dropped from the head. Drop that
+            // chunk whole then. Otherwise this queue would stay the largest, and no cut would reach the others.
             let is_stuck = cut.evicts && self.len() == before && number < self.tail_number();
             if cut.copies_left == 0 {
                 return;
             } else if (self.is_packed(number) || is_stuck) && self.counted().exceeds(limit) {
-                // Reading a part of it back would cost a write for each of very many queues.
+                // The chunk is dropped whole. Keeping a part of it would need a read and a write, for each of very many queues.
                 self.drop_chunk(number, counts);
             } else if !self.drop_chunk_beyond(limit, counts) {
                 return;
@@ -208,7 +213,8 @@ impl Queue {
         }
     }
 
-    /// Drops copies between the chunks. Dropping a chunk would free no memory.
+    /// Drops copies from the runs behind the chunks, for a cut for memory. The chunks stay, because dropping them would free no
+    /// memory.
     fn trim_runs(&mut self, cut: &mut Cut, counts: &mut Counts) {
         for number in self.first_free(0).run + 1..=self.tail_number() {
             while self
@@ -235,9 +241,10 @@ impl Queue {
         self.cold.as_mut()?.limit.take()
     }
 
-    /// Drops the oldest unsent copies beyond a limit. It stops at a chunk of which a part must stay.
+    /// Drops the oldest unsent copies while the queue exceeds `limit`. It stops at a chunk that may be dropped only in part.
     pub fn drop_beyond(&mut self, limit: Size, protected_end: u64, counts: &mut Counts) {
-        // The newest message stays, also if the chunks before it are fixed.
+        // The newest message stays, even if the queue exceeds the limit because of chunks with sent copies, which cannot be
+        // dropped.
         let newest = u64::from(self.first_free(0).run > 0);
         let mut older = newest..self.end().saturating_sub(self.fixed_end());
         loop {
@@ -250,7 +257,8 @@ impl Queue {
         }
     }
 
-    /// Drops the first chunk of unsent copies unread, if the queue reaches the limit without it.
+    /// Drops the first chunk of unsent copies without reading it, if the rest of the queue still reaches the limit. Returns
+    /// whether it was dropped.
     fn drop_chunk_beyond(&mut self, limit: Size, counts: &mut Counts) -> bool {
         let number = self.first_free(0).run;
         let rest = self
@@ -323,7 +331,7 @@ impl Queue {
         self.expires_from_ms = self.expires_from_ms.max(now_ms + EXPIRY_PAUSE_MS);
     }
 
-    /// Stops counting the copies in chunks that may have expired.
+    /// Finds the copies in chunks that may have expired by now. They no longer count against the limits of the queue.
     fn note_begun_bands(&mut self, now_ms: u64) {
         let Some(cold) = &mut self.cold else { return };
         cold.uncounted = Size::default();
@@ -337,7 +345,7 @@ impl Queue {
         }
     }
 
-    /// The number of copies before this sequence number.
+    /// The number of places in the head before this sequence number.
     pub(super) fn place_of(&self, sequence: u64) -> usize {
         (sequence.saturating_sub(self.first) as usize).min(self.copies.len())
     }

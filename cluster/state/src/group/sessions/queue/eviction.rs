@@ -13,10 +13,12 @@ use super::paging::Cost;
 use super::{Chunk, Demand, Queue, Size, bytes_of, fits_chunk};
 use crate::group::sessions::{BacklogSum, Counts};
 
-/// A cut drops a packed chunk whole. So one holds at most this part of its queue, or [`COPIES_MIN`].
+/// A cut drops a packed chunk whole. So such a chunk holds at most the copies of its queue divided by this number, or
+/// [`COPIES_MIN`] if that is more.
 const QUEUE_PART: u64 = 3;
 const COPIES_MIN: u64 = 64;
-/// A chunk is small below half of that, and below this part of a full one. Each join writes small chunks again.
+/// A chunk counts as small below half of that size, if it is also below a full chunk divided by this number. The bound is low
+/// because each join writes the small chunks again.
 const SMALL_PART: u64 = 8;
 /// The most chunks that one join reads.
 const JOINED_MAX: usize = 16;
@@ -26,14 +28,14 @@ const JOINED_MAX: usize = 16;
 pub struct Stretch {
     run: usize,
     places: Range<usize>,
-    /// The memory that they free.
+    /// The memory that evicting these copies frees.
     pub freed_bytes: u64,
-    /// The chunk would count more against the disk limit than they do.
+    /// The chunk would count more against the disk limit than its copies do now.
     pub is_broadcast: bool,
 }
 
 impl Queue {
-    /// About the memory that an eviction would free, and that it would leave.
+    /// Estimates the memory that an eviction of this queue would free, and the memory that it would leave.
     pub fn evictable_bytes(
         &self,
         demand: Demand,
@@ -46,7 +48,7 @@ impl Queue {
         ((copies - staying) * copy_bytes, staying * copy_bytes)
     }
 
-    /// The places in memory, and their bytes that payload files cannot take.
+    /// The number of places in memory, and their bytes that cannot go into payload files.
     pub fn resident_size(&self) -> Size {
         let behind = self.cold.as_ref().map_or(0, |cold| cold.in_runs.copies);
         Size {
@@ -55,7 +57,8 @@ impl Queue {
         }
     }
 
-    /// What an eviction takes, from the front to the back. Replace the last one first: the others then keep their places.
+    /// The stretches that an eviction would turn into chunks, from the front of the queue to the back. Replace the last one
+    /// first, so that the places of the others stay valid.
     pub fn stretches(
         &self,
         demand: Demand,
@@ -64,7 +67,7 @@ impl Queue {
         reader_bytes: u64,
     ) -> Vec<Stretch> {
         let limit = self.packed_limit(rule);
-        // A job that may have been sent waits in the head for the reports of its connections.
+        // A QoS 2 job that may have been sent stays in the head, where it waits until its connections report how far they got.
         let protected = self.copies.iter().take(self.place_of(demand.protected_end));
         let jobs = (1..)
             .zip(protected)
@@ -82,7 +85,8 @@ impl Queue {
             let (copies, mut start) = (self.run(run), if run == 0 { staying } else { 0 });
             while start < copies.len() {
                 let (mut size, mut cost) = (Size::default(), Cost::default());
-                // Unsent copies could not be dropped from a chunk with sent ones.
+                // A stretch ends where the sent copies end. A chunk with sent copies is never dropped, so it must not hold unsent
+                // ones.
                 let count = match free.skipped_in(run).saturating_sub(start) {
                     0 => usize::MAX,
                     count => count,
@@ -122,8 +126,8 @@ impl Queue {
         }
     }
 
-    /// The number of copies that stay in the head. If its part allows it, a reader keeps a chunk more than it needs. Otherwise its next
-    /// acknowledgement would load them again.
+    /// The number of copies that an eviction leaves in the head. A reader keeps one chunk more than it needs, if its part of the
+    /// memory allows that. Otherwise its next acknowledgement would load those copies again.
     fn staying(&self, demand: Demand, rule: SpillRule, reader_bytes: u64) -> usize {
         let pinned = self.place_of(demand.protected_end) * usize::from(demand.pins_protected);
         if !demand.has_reader {
@@ -183,7 +187,8 @@ impl Queue {
     }
 }
 
-/// The summary of the chunk must take at most half of the memory that it frees, and the disk must have room for a broadcast.
+/// Copies are worth evicting if the summary of their chunk takes at most half of the memory that they free. For broadcasts, the
+/// disk must also have room.
 fn is_worth_evicting(cost: Cost, spare_percent: u32) -> bool {
     let spare_bytes = cost.in_memory.saturating_mul(spare_percent.into()) / 100;
     cost.in_memory >= 2 * PACKED_MEMORY_BYTES as u64

@@ -5,7 +5,7 @@ use flotte_proto::ChunkCopy;
 use super::{Demand, Queue, Size};
 use crate::group::sessions::{BacklogSum, Counts, PayloadFiles, Stored};
 
-/// A reader may always have this many messages in its head, so that one which it leaves open does not block the others.
+/// A reader may always have this many messages in its head, so that one unacknowledged message does not block the others.
 const READER_COPIES_MIN: u64 = 8;
 
 /// What the memory of a group allows, in resident bytes.
@@ -13,7 +13,7 @@ const READER_COPIES_MIN: u64 = 8;
 pub struct Room {
     /// Any queue may load this much.
     pub free_bytes: u64,
-    /// The part of each reader. It may take that from other queues.
+    /// Each reader's equal part of the memory. A reader may load that much even if other queues must be evicted for it.
     pub reader_bytes: u64,
 }
 
@@ -25,7 +25,7 @@ impl Room {
 }
 
 impl Queue {
-    /// Tells whether the reader of this queue counts when the memory is divided.
+    /// Tells whether this queue is long enough that its reader counts when the memory is divided among the readers.
     pub fn needs_part(&self) -> bool {
         u64::from(self.undone) > READER_COPIES_MIN
     }
@@ -36,7 +36,8 @@ impl Queue {
         demand
     }
 
-    /// The next load goes on until it has both these copies and these resident bytes. `None` if it must wait.
+    /// The size of the next load: it takes copies until it has reached both the number and the resident bytes. `None` if the load
+    /// must wait for memory.
     pub fn load_size(&self, demand: Demand, room: Room) -> Option<Size> {
         let (copies, bytes) = (READER_COPIES_MIN / 2, room.reader_bytes / 2);
         if let copies @ 1.. = self.awaited() {
@@ -46,7 +47,8 @@ impl Queue {
         } else if room.free_bytes > bytes {
             Some(Size::one(room.free_bytes))
         } else {
-            // Half a part is loaded once less than half is left, so an eviction does not undo it.
+            // Load half of the reader's part, and only when less than half is left. The head then stays within the part, so an
+            // eviction does not undo the load.
             let half = Size { copies, bytes };
             self.end_of(half, demand).is_none().then_some(half)
         }

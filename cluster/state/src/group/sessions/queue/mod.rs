@@ -47,8 +47,9 @@ const SPAN_MAX: u64 = flotte_mqtt::session::WINDOW_MAX as u64;
 const IDLE_CAPACITY: usize = 4;
 /// Capacity that a queue keeps until it is empty.
 const BUSY_CAPACITY: usize = 256;
-/// A shortage of memory leaves a queue with chunks this much in its head, and behind it. Its ordinary paging needs less. Cutting that
-/// would free nothing: it would drop the chunks, one load after the other.
+/// A cut for memory leaves a queue with chunks `HEAD_COPIES` in its head, and `TAIL_BYTES` in memory behind the head. Ordinary
+/// paging needs less than that. A deeper cut would free no memory: paging would refill the head, so the cuts would drop one chunk
+/// after another.
 const HEAD_COPIES: u64 = 8_192;
 const TAIL_BYTES: u64 = 2 << 20;
 
@@ -57,9 +58,10 @@ pub(super) struct Queue {
     /// The head: all copies before the first chunk. The first copy is never `Done`.
     copies: CowDeque<QueueEntry>,
     cold: Option<Box<Cold>>,
-    /// Only in a shared queue. The sums below leave these copies out.
+    /// The parked chunks. Only a shared queue has them. The sums below leave their copies out.
     parked: Option<Box<Parked>>,
-    /// 1 + the number of copies behind the last one that is not worth a chunk. 0 if there is none.
+    /// Marks how far paging has examined the tail: 1 + the number of copies behind the last one that it left in memory as not
+    /// worth a chunk. 0 if there is no such copy.
     pub behind_kept: u32,
     /// The sequence number of the first copy, or of the next copy if the queue is empty.
     first: u64,
@@ -77,7 +79,7 @@ pub(super) struct Queue {
     /// Copies that the client was not allowed to receive. Like `overflowed`, it is only for operators.
     pub denied: u32,
     bytes: u64,
-    /// The part of `bytes` that files cannot take.
+    /// The part of `bytes` that cannot go into payload files.
     resident_bytes: u64,
     /// No expiry scan runs before this state time: either no unsent copy expires earlier, or the last scan is too recent.
     expires_from_ms: u64,
@@ -119,7 +121,7 @@ impl Queue {
         }
     }
 
-    /// The part of the head that payload files cannot take.
+    /// The bytes of the head that cannot go into payload files.
     pub fn head_resident_bytes(&self) -> u64 {
         self.resident_bytes - self.cold.as_ref().map_or(0, |cold| cold.resident_bytes)
     }
@@ -129,7 +131,7 @@ impl Queue {
         u64::from(self.undone).saturating_sub(self.cold_size().copies + HEAD_COPIES)
     }
 
-    /// What counts against the limits of the queue.
+    /// The copies and bytes that count against the limits of the queue. Copies in chunks that may have expired are left out.
     pub fn counted(&self) -> Size {
         let all = Size {
             copies: self.undone.into(),
@@ -268,7 +270,7 @@ impl Queue {
             .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
     }
 
-    /// The same for the messages that were never sent.
+    /// The state time at which the oldest message that was never sent arrived.
     pub fn oldest_unsent_ms(&self) -> Option<u64> {
         let mut unsent = self.sent_end.max(self.first)..self.head_end();
         let oldest = unsent.find_map(|sequence| self.copy(sequence)?.message.as_ref());
@@ -277,7 +279,8 @@ impl Queue {
             .or_else(|| Some(self.segment(0)?.chunk.summary.oldest_ms))
     }
 
-    /// The number of messages that arrived until this state time. A chunk counts whole if its first message does.
+    /// The number of messages that arrived until this state time. A chunk counts with all its copies if its oldest message is
+    /// that old.
     pub fn count_until(&self, time_ms: u64) -> u64 {
         let runs = self.segments().flat_map(|segment| segment.run.iter());
         let resident = self.copies.iter().chain(runs);
@@ -297,7 +300,7 @@ impl Queue {
         }
     }
 
-    /// Returns the slots that a long queue no longer needs.
+    /// Frees the capacity of the head that the queue no longer needs.
     fn shrink(&mut self) {
         self.copies.shrink(IDLE_CAPACITY, BUSY_CAPACITY);
     }
@@ -340,7 +343,8 @@ impl Queue {
         self.pop_settled();
     }
 
-    /// Call it after outcomes were settled. Below its level, `denied` stays 0, so that the state equals that of an older replica.
+    /// Call it after outcomes were settled. Below the feature level `DENIED_COUNTS`, `denied` must stay 0, so that the state
+    /// equals that of a replica with an older version.
     pub fn forget_early_denials(&mut self, level: FeatureLevel) {
         if level < FeatureLevel::DENIED_COUNTS {
             self.denied = 0;

@@ -1,5 +1,6 @@
 //! Copies that may have been sent, and that an eviction has taken out of the head. They are *fixed*: they keep their sequence
-//! numbers, so nothing drops them, and they do not expire. An outcome for one of them brings it back within the same entry.
+//! numbers, so nothing drops them, and they do not expire. When the client's node reports the outcome of such a copy, the same
+//! entry loads it back.
 
 use std::ops::Range;
 
@@ -8,7 +9,7 @@ use flotte_proto::{Fate, QueueLimits};
 use super::Queue;
 use crate::group::sessions::Counts;
 
-/// A place in a run. The order is that of the queue.
+/// A place in a run. Positions compare in the order of the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub run: usize,
@@ -16,7 +17,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// The number of copies before this position, in its own run or a later one.
+    /// How many copies of `run` lie before this position. `run` must be the position's own run or a later one.
     pub fn skipped_in(self, run: usize) -> usize {
         if run == self.run { self.place } else { 0 }
     }
@@ -28,7 +29,7 @@ impl Queue {
         self.sent_end.max(self.offered_end)
     }
 
-    /// Call it before copies leave the head of a connected client.
+    /// Records how far the present connection may have sent. Call it before copies leave the head of a connected client.
     pub fn note_offered(&mut self, limits: &QueueLimits) {
         self.offered_end = self.offered_end.max(self.sendable_end(limits));
     }
@@ -41,7 +42,8 @@ impl Queue {
         self.note_sent(self.end());
     }
 
-    /// The first copy in memory that is neither before `protected_end`, nor before a chunk with fixed copies.
+    /// The position of the first copy in memory that may be dropped. It is neither before `protected_end`, nor before a chunk
+    /// with fixed copies.
     pub(super) fn first_free(&self, protected_end: u64) -> Position {
         let (mut run, mut start) = (0, self.first);
         while let Some(segment) = self.segment(run) {
@@ -58,17 +60,18 @@ impl Queue {
         }
     }
 
-    /// Keeps the outcome of the fixed copies behind the head, until the round has loaded them.
+    /// Saves the outcome for those of these copies that are fixed and lie behind the head. It is recorded once the paging round
+    /// has loaded them.
     pub(super) fn settle_after_load(&mut self, sequences: Range<u64>, fate: Fate) {
         let late = sequences.start.max(self.head_end())..sequences.end.min(self.fixed_end());
         if let Some(cold) = self.cold.as_mut().filter(|_| !late.is_empty()) {
-            // They stay fixed, whatever else the entry does.
+            // Mark the copies as sent, so that no later command of this entry can drop or renumber them.
             self.sent_end = self.sent_end.max(late.end);
             cold.outcomes.push((late, fate));
         }
     }
 
-    /// Makes the round extend the head to this sequence number. Returns about the memory that this takes.
+    /// Makes the paging round extend the head to this sequence number. Returns an estimate of the memory that this takes.
     pub fn want(&mut self, end: u64) -> u64 {
         if let Some(cold) = &mut self.cold {
             cold.wanted_end = end;

@@ -16,7 +16,8 @@ use crate::group::sessions::{BacklogSum, PayloadFiles, Stored};
 
 /// A larger message stays in its payload file, because a chunk is read and written in one piece.
 const MESSAGE_BYTES_MAX: u64 = 4 << 20;
-/// Chunks share no messages. So those that more queues hold, on average, wait for an eviction.
+/// Each chunk needs its own copy of a shared message. So messages that have more holders than this, on average, stay in memory
+/// until an eviction.
 pub const HOLDERS_MAX: u64 = 16;
 
 /// What the reader of a queue needs in the head.
@@ -33,11 +34,12 @@ pub struct Demand {
     pub may_load: bool,
     /// Expired copies may leave the chunks. That renumbers the later copies.
     pub may_expire: bool,
-    /// A cut can make room for later chunks.
+    /// The overflow policy is "drop-old", so a cut can make room on the disk for later chunks.
     pub drops_old: bool,
 }
 
-/// A number names a chunk, and a place is one in the tail.
+/// One action of paging on a queue. `Expire` and `Rewrite` take the number of a chunk. `Spill` and `Keep` take places in the
+/// tail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The first chunk goes into the head.
@@ -52,7 +54,7 @@ pub enum Step {
 }
 
 impl Demand {
-    /// The unsent copies that any head holds. It is also the size of the smallest chunk.
+    /// How many unsent copies each head holds at least. This is also the size of the smallest chunk.
     pub fn reserve(rule: SpillRule) -> Size {
         Size::limit(u64::from(rule.chunk_copies / 4).max(1))
     }
@@ -149,7 +151,8 @@ impl Queue {
         self.pack(self.tail_number(), places, counts, create)
     }
 
-    /// Brings a chunk into memory. Readers skip expired copies, so these go only if they would begin to count against the limits again.
+    /// Brings a chunk into memory. Expired copies usually stay, because readers skip them. They are dropped only if the chunk was
+    /// exempt from the queue's limits for them, because in memory they would count again.
     pub fn load(
         &mut self,
         number: usize,
@@ -187,7 +190,8 @@ impl Queue {
         end
     }
 
-    /// The places before `end` in a run that a rewrite puts into a chunk. A small rest waits in memory for that of the next chunk.
+    /// The places before `end` in a run that a rewrite puts into a new chunk. `None` if too few copies are left: they stay in
+    /// memory, and join those left from the next chunk.
     pub fn to_repack(
         &self,
         number: usize,
@@ -280,7 +284,7 @@ impl Queue {
         }
     }
 
-    /// The number of copies at the front of the tail that stay in memory.
+    /// The number of copies at the front of the tail that paging has already examined and left in memory.
     fn judged(&self) -> usize {
         let behind = self
             .behind_kept
@@ -289,7 +293,8 @@ impl Queue {
         self.run(self.tail_number()).len().saturating_sub(behind)
     }
 
-    /// Looks at the next copies of the tail from this place on, once they would fill a chunk.
+    /// Decides whether the next copies of the tail, from this place on, spill or stay in memory. `None` until they would fill a
+    /// chunk.
     fn judge_tail(&self, from: usize, rule: SpillRule) -> Option<Step> {
         let (from, full) = (
             from.max(self.judged()),
@@ -321,7 +326,8 @@ impl Queue {
     }
 }
 
-/// A chunk may be dropped unread, but an assigned copy must not be dropped.
+/// Tells whether a copy may go into a chunk. An assigned copy may not: it must never be dropped, and a chunk may be dropped
+/// unread.
 pub fn fits_chunk(copy: &QueueEntry) -> bool {
     !copy.is_assigned && (1..=MESSAGE_BYTES_MAX).contains(&bytes_of(copy))
 }
@@ -331,7 +337,7 @@ pub fn fits_chunk(copy: &QueueEntry) -> bool {
 pub(super) struct Cost {
     pub copies: u64,
     pub in_chunk: u64,
-    /// Their share of the messages, which other queues may hold too.
+    /// The copies' share of the disk space of their messages, which other queues may hold too.
     pub on_disk: u64,
     pub in_memory: u64,
 }
@@ -354,8 +360,8 @@ impl Cost {
             <= self.on_disk + self.copies * BacklogSum::COPY_DISK_BYTES
     }
 
-    /// A chunk must not bring a limit nearer. So it is free, or takes at most half as much of the disk limit as it frees of the
-    /// memory limit.
+    /// Tells whether the copies should spill. Spilling must not bring the node nearer to a limit. So the chunk must be free, or
+    /// the fraction of the disk limit that it takes must be at most half of the fraction of the memory limit that it frees.
     pub fn is_worth_a_chunk(self, rule: SpillRule) -> bool {
         self.is_free()
             || self.in_chunk <= self.on_disk * HOLDERS_MAX

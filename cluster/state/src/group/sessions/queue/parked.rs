@@ -1,7 +1,8 @@
 //! Chunks inside the head of a shared queue. They hold messages that wait for particular members, which cannot take them now.
 //!
-//! A *parked* copy has no sequence number. The *mark* of its chunk keeps the order: the chunk stands behind the copies with a lower
-//! number, and before all others. A mark is never less than the number of copies up to it, so the numbers suffice when a chunk returns.
+//! A *parked* copy has no sequence number. Instead, its chunk has a *mark*, which gives its position: the chunk stands behind the
+//! copies whose number is lower than the mark, and before all others. A mark is never less than the number of copies before it,
+//! parked ones included. So enough sequence numbers are free when a chunk returns to the head.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -38,7 +39,7 @@ pub struct ParkedChunk {
 /// Who may get the messages of a parked chunk. [`ChunkRecord`] describes the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Readers {
-    /// The file names them by their places here.
+    /// The members that have refused messages of the chunk. The chunk's file names them by their index in this list.
     pub refusers: Vec<(Client, Extent)>,
     pub owners: Vec<Client>,
     pub lineups: Vec<u64>,
@@ -132,7 +133,7 @@ impl Queue {
             .map_or(Size::default(), |parked| parked.size)
     }
 
-    /// The mark of the parked chunk at this place. Without such a chunk, it lies behind all copies.
+    /// The mark of the parked chunk at this place. `u64::MAX`, which lies behind all copies, if there is no such chunk.
     #[inline]
     pub fn mark(&self, place: usize) -> u64 {
         self.parked().get(place).map_or(u64::MAX, |one| one.mark)
@@ -169,7 +170,7 @@ impl Queue {
         )?;
         summary.slots = parking.slots;
         for sequence in sequences {
-            // This fate counts nothing.
+            // `Fate::Refused` removes the copy without counting it as delivered or dropped.
             self.settle(sequence, 1, Fate::Refused, counts);
         }
         let chunk = ParkedChunk {
