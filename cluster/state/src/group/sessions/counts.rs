@@ -112,7 +112,8 @@ pub struct Counts {
     pub delivered: u64,
     pub expired: u64,
     dropped: [u64; Dropped::ALL.len()],
-    /// The space of the messages that are queued now. A snapshot omits it: its queues add up to it.
+    /// The space of the messages that are queued now. A snapshot omits it, because it is summed up again from the restored
+    /// queues.
     pub(super) stored: StoredBytes,
     /// What all copies since the last snapshot was loaded would count against the disk limit, if nobody read them. For operators.
     pub(super) inflow_bytes: u64,

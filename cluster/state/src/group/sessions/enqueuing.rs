@@ -100,7 +100,8 @@ impl Sessions {
     /// Adds a message to the queues of its recipients.
     pub fn enqueue(&mut self, message: &Publication, to: To<'_>, now_ms: u64) -> Enqueued {
         let mut result = Enqueued::default();
-        // Slots differ between replicas. So the copies for earlier slots must not change the ceiling for later ones.
+        // Compute the ceiling once for all copies. Replicas visit the sessions in different orders, so one copy must not change
+        // the ceiling for the next.
         let mut ceiling = self.ceiling(now_ms);
         // All queues share one stored message.
         let (mut stored, rule) = (None, self.paging.rule);
@@ -165,7 +166,8 @@ impl Sessions {
         result
     }
 
-    /// Counts the sessions that will hold a message for long, as far as that decides on its mark.
+    /// Counts the matched sessions that will hold a message for long. That decides whether it is marked as a broadcast, so the
+    /// count stops as soon as the answer is certain.
     fn count_behind(&self, matches: &[Match]) -> u64 {
         if self.level < FeatureLevel::PACKS || !is_broadcast(matches.len() as u64) {
             return 0;
@@ -292,8 +294,8 @@ impl Sessions {
     }
 }
 
-/// QoS 0 may fill only half of a queue, so that it neither displaces other messages nor keeps them out. A retained message that
-/// undoes a will has as much room as that will.
+/// The limits for a QoS 0 message. QoS 0 may fill only half of a queue, so that it neither displaces other messages nor keeps
+/// them out. A retained message that undoes a will may use the whole queue, as that will could.
 pub(super) fn qos0_limits(mut limits: QueueLimits, message: &Publication) -> QueueLimits {
     if !(message.ordered && message.retain) {
         (limits.messages, limits.bytes) = (limits.messages / 2, limits.bytes / 2);

@@ -18,12 +18,13 @@ pub(super) struct QueueEntry {
     pub qos: u8,
     pub retain: bool,
     pub stage: Stage,
-    /// A shared queue has assigned the message to this session. The member's window bounds those, so the session's limits do not.
-    /// A new dead letter has the flag too, because its room was checked before. In a shared queue, it keeps the copy in memory.
+    /// In a session: a shared queue has assigned the message, so no overflow drops it. The member's window bounds such copies,
+    /// and the session's limits do not. Below feature level 11, a new dead letter has the flag too, because its room was checked
+    /// before. In a shared queue: the flag keeps the copy in memory.
     pub is_assigned: bool,
 }
 
-/// What few copies have.
+/// The fields that few copies need. They are boxed, so that other copies stay small.
 #[derive(Debug, Clone)]
 pub(super) enum Rare {
     /// More than one subscription identifier.

@@ -103,7 +103,7 @@ impl Sessions {
             }
             let entry = entry_of(copy, message.as_ref(), self.level);
             if entry.job().is_some() && session_of(&copy.queue).is_none() {
-                // The session of its worker was left out.
+                // The session of the job's consumer was left out.
                 self.counts.accepted += 1;
                 self.send_back(entry);
                 continue;
@@ -158,7 +158,7 @@ fn entry_of(record: &BackupCopy, message: Option<&Arc<Stored>>, level: FeatureLe
     let knows_jobs = level >= FeatureLevel::UNSENT_JOBS && message.is_some();
     let job = record.job.as_ref().filter(|_| knows_jobs);
     let source = job.map(|job| JobSource {
-        // A copy does not keep the log entry in memory.
+        // Copy the bytes, because a slice would keep the whole log entry in memory.
         share: Bytes::copy_from_slice(&job.share),
         group: job.group,
         retain: job.retain,

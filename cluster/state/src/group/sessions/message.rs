@@ -49,7 +49,8 @@ pub struct Stored {
     /// 0 unless the message is traced. No limit counts these bytes, because replicas of older versions lack them.
     trace_bytes: u8,
     flags: Flags,
-    /// How many queues hold the message. Snapshots and senders may keep it alive for longer, so the `Arc` cannot tell.
+    /// How many queues hold the message. The count of the `Arc` cannot tell that, because snapshots and senders may keep the
+    /// message alive for longer.
     holders: AtomicU32,
     /// [`SHARED`] or [`LOADED`], and [`BROADCAST`].
     mark: AtomicU8,
@@ -74,14 +75,15 @@ enum Apart {
 /// The space that queued messages take. Each counts once, however many queues hold it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoredBytes {
-    /// It depends on which payloads are in files, so it may differ between replicas. `apply` decides nothing by it.
+    /// The memory that the messages take. It depends on which payloads are in files, so it may differ between replicas. `apply`
+    /// therefore decides nothing by it.
     pub memory: u64,
     /// The memory if all payloads were in files.
     pub least_memory: u64,
     /// See [`Stored::resident_bytes`].
     pub resident: u64,
     pub disk: u64,
-    /// The other fields leave the chunks out.
+    /// The sums of the chunks. The other fields leave the chunks out.
     pub chunks: ChunkSum,
 }
 
@@ -347,7 +349,7 @@ impl Stored {
         self.since_ms
     }
 
-    /// What stands for a message whose chunk is lost. It cannot be decoded, so it is never sent.
+    /// A placeholder for a message whose chunk is lost. It cannot be decoded, so it is never sent.
     pub(super) fn lost() -> Publication {
         Publication {
             topic: "$lost".into(),
@@ -388,7 +390,7 @@ impl Stored {
         self.size.bytes()
     }
 
-    /// Between two commands, it is the same on all replicas.
+    /// How many queues hold the message. Between two commands, that number is the same on all replicas.
     pub(super) fn holders(&self) -> u64 {
         self.holders.load(Ordering::Relaxed).into()
     }
@@ -403,7 +405,8 @@ impl Stored {
         self
     }
 
-    /// Unlike [`Stored::holders`], it stays the same in a chunk, in a snapshot and in a backup.
+    /// Tells whether the message is marked as a broadcast. Unlike [`Stored::holders`], the mark survives in a chunk, in a
+    /// snapshot and in a backup.
     pub(super) fn is_broadcast(&self) -> bool {
         self.has_mark(BROADCAST)
     }

@@ -75,14 +75,15 @@ pub struct Sessions {
     free: Vec<u32>,
     filters: Filters,
     shares: Shares,
-    /// See `unsent_jobs`. The windows of the members bound them, while their queues answer.
+    /// The QoS 2 jobs on their way back to shared queues: see `unsent_jobs`. The windows of the members bound their number, as
+    /// long as those queues answer.
     unsent_jobs: Queue,
     counts: Counts,
     sums: Sums,
     subscriptions: usize,
-    /// One for each node that has no room for its backlogs: see `ceiling`.
+    /// The orders to stop the growth of queues, one for each node whose backlogs are at their limit: see `ceiling`.
     pub(super) stops: Vec<StopRecord>,
-    /// The limit of the entry that is being applied, or 0.
+    /// The most copies in memory that the entry being applied allows this group, or 0 for no limit.
     pub(super) copies_max: u64,
     /// The feature level of that entry.
     pub(super) level: FeatureLevel,

@@ -127,7 +127,7 @@ impl Drop for Counted {
 #[derive(Debug)]
 struct PayloadFile {
     file: File,
-    /// It makes blocks of other files fail the check.
+    /// A part of each checksum, so that a block from another file fails the check.
     salt: u32,
     /// The size at which the next file begins.
     full_bytes: u64,
@@ -138,7 +138,7 @@ struct PayloadFile {
 }
 
 impl PayloadFile {
-    /// It also covers the offset, so a block in the wrong place fails the check.
+    /// The checksum of a block. It also covers the offset, so a block in the wrong place fails the check.
     fn checksum(&self, at: u64, data: &[u8]) -> [u8; CRC_BYTES] {
         let mut crc = crc32fast::Hasher::new_with_initial(self.salt ^ at as u32);
         crc.update(data);

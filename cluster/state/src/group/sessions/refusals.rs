@@ -42,7 +42,7 @@ pub(super) fn forget(refusals: &mut Refusals, packet_id: u16) {
     refusals.retain(|one| one.packet_id != u32::from(packet_id));
 }
 
-/// A collision refuses a new message, and its publisher is told so.
+/// If two checksums collide, a new message is refused wrongly. Its publisher is told so, so no message is lost silently.
 fn checksum(message: &OutboxMessage) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&message.topic);

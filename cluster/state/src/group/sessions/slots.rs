@@ -14,7 +14,7 @@ type Chunk = [Option<Arc<Session>>; CHUNK];
 pub(in crate::group) struct Slots {
     chunks: Vec<Arc<Chunk>>,
     end: usize,
-    /// For each chunk, one bit for each session that may be busy. So a search for long queues passes idle sessions by.
+    /// For each chunk, one bit for each session that may be busy. So a search for long queues skips idle sessions.
     bitmaps: Vec<u128>,
     /// The slot that was changed last. Its bits are corrected when another slot changes.
     changed: u32,

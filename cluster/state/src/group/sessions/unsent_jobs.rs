@@ -3,9 +3,9 @@
 //! A job moves into the session of a member before it is sent. If the session cannot send it, and no connection has sent it, it
 //! waits here. The leader enqueues it under a key, and commits the outcome. So the job is in one place, as during its move.
 //!
-//! Only a connection knows what it has sent, and the client's next Open may overtake its Close. So a job lists the *unheard*
-//! connections that may have sent it. If one of them reports that it has, the job forgets its queue [MQTT-4.8.2-5]. A job goes back
-//! only when its list is empty.
+//! Only a connection knows what it has sent, and the client's next Open may overtake its Close. So a job lists its *unheard*
+//! connections: those that may have sent it, and have not reported yet. If one of them reports that it has sent the job, the job
+//! can never go back [MQTT-4.8.2-5]. A job goes back only when its list is empty.
 
 use bytes::Bytes;
 use flotte_cluster_types::id::GroupId;
@@ -24,7 +24,7 @@ const UNHEARD_MAX: usize = 16;
 #[derive(Debug, Clone, Copy)]
 pub struct Reporter {
     pub epoch: u64,
-    /// It has not ended. So no later connection can have read the queue.
+    /// The connection has not ended. So no later connection can have read the queue.
     pub is_current: bool,
 }
 
@@ -35,7 +35,7 @@ fn is_refusal(fate: Fate) -> bool {
     )
 }
 
-/// The source of a job without a connection in its list. `None` if that connection is not listed.
+/// A copy of `source` with the connection `epoch` removed from its unheard list. `None` if that connection is not listed.
 fn without(source: &JobSource, epoch: u64) -> Option<JobSource> {
     let at = source.unheard.iter().position(|one| *one == epoch)?;
     let mut source = source.clone();
@@ -83,12 +83,12 @@ impl Session {
             match copy.job() {
                 None if is_release => {}
                 None => queue.settle(sequence, 1, Fate::Handed, counts),
-                // The next connection may have sent the job, so it decides.
+                // A later connection may have sent the job, so this refusal only removes the reporter from the job's list.
                 Some(source) if !from.is_current => {
                     let struck = without(source, from.epoch);
                     queue.set_source(sequence, struck.or_else(|| Some(source.clone())));
                 }
-                // The client may hold the packet id, so a second copy keeps that until it is released.
+                // The client may hold the packet id. So the job leaves, and an empty copy keeps that id until it is released.
                 Some(_) if is_release => {
                     queue.settle(sequence, 1, fate, counts);
                     queue.set_source(sequence, Some(JobSource::default()));
@@ -107,7 +107,7 @@ impl Session {
 }
 
 impl Sessions {
-    /// Lists the present connection of a session in the jobs that it may have sent.
+    /// Adds the present connection of a session to the unheard list of each job that it may have sent.
     pub(in crate::group) fn await_report(&mut self, number: SessionNo, epoch: u64) {
         let Some(session) = self.get_mut(number).filter(|one| one.is_connected) else {
             return;
@@ -148,7 +148,8 @@ impl Sessions {
         }
     }
 
-    /// Applies the refusals of an ended connection to the jobs that have left their sessions since. Its Close counts them as sent.
+    /// Applies the refusals of an ended connection to the jobs that have left their sessions since. Without this, its Close would
+    /// count the refused jobs as sent.
     pub(in crate::group) fn heard_refusals(&mut self, epoch: u64, runs: &[SettledRun]) {
         let refusals = || runs.iter().filter(|run| is_refusal(run.fate()));
         if !self.has_jobs_going_back() || refusals().next().is_none() {
@@ -162,12 +163,12 @@ impl Sessions {
         }
     }
 
-    /// Gives a waiting job its shorter list.
+    /// Stores the shortened unheard list of a waiting job. If the list is now empty, the job goes back.
     fn heard_unsent(&mut self, at: u64, source: JobSource) {
         let is_sure = source.unheard.is_empty();
         self.unsent_jobs.set_source(at, Some(source));
         if let Some(job) = self.unsent_jobs.copy(at).filter(|_| is_sure).cloned() {
-            // It gets a new key, because keys are used in their order.
+            // The job gets a new key, because keys must be used in ascending order.
             self.settle_unsent(at, Some(Fate::Returned));
             self.send_back(job);
         }
@@ -189,7 +190,7 @@ impl Sessions {
         }
     }
 
-    /// The key comes from the counter of the moves, which a recovery raises.
+    /// Queues a job for its way back, under a new key. The key comes from the counter of the moves, which a recovery raises.
     pub(super) fn send_back(&mut self, mut job: QueueEntry) {
         if let Some(Rare::Source(source)) = job.rare.as_deref_mut() {
             source.key = self.shares.take_key();

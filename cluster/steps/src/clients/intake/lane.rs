@@ -40,8 +40,8 @@ pub struct LaneTerms {
     pub window: u32,
     /// This is the lane in the home group. Each subscription has exactly one.
     pub is_home: bool,
-    /// The lane must learn of each take. The home group needs that after lanes were added: it opens them once its old jobs are
-    /// sent.
+    /// The lane must learn of each take. A home group needs that after lanes were added, because those lanes serve a member only
+    /// once its old jobs are sent.
     pub reports_takes: bool,
     /// The strategy binds each job to a member. The lane then has no credit while the member hangs, and otherwise any amount.
     pub is_bound: bool,

@@ -19,7 +19,7 @@ const IO_EFFORT: u32 = 64;
 /// The most effort for one queue, and for all. Loads go on beyond the second limit, because readers wait for them.
 const QUEUE_EFFORT_MAX: u32 = 8 * IO_EFFORT;
 const ROUND_EFFORT_MAX: u32 = 24 * IO_EFFORT;
-/// Parking leaves enough for a load and a spill.
+/// The most effort for parking in one queue. The rest of the queue's effort is enough for a load and a spill.
 const PARKING_EFFORT_MAX: u32 = QUEUE_EFFORT_MAX - 2 * IO_EFFORT;
 
 #[derive(Debug)]
@@ -29,17 +29,17 @@ pub struct Round {
     group: GroupId,
     index: u64,
     pub(super) now_ms: u64,
-    /// The last one is being served.
+    /// The queues that are left to serve. The last one is being served.
     queues: Vec<QueueName>,
     /// What "drop-old" has still to apply to that queue.
     limit: Option<Size>,
     queue_effort: u32,
     effort: u32,
-    /// As of the current step.
+    /// How much the queues may load, as of the current step.
     room: Room,
     /// See [`Sessions::room`].
     reader_bytes: Option<u64>,
-    /// It follows the queues, or interrupts them.
+    /// Packing runs after all queues are served. It also runs between two queues if their loads have taken too much memory.
     pub(super) packing: Packing,
     is_interrupted: bool,
     interruption_bytes: u64,
@@ -52,7 +52,7 @@ pub struct Round {
 #[derive(Debug)]
 pub(super) enum Io {
     Write(Vec<ChunkFile>),
-    /// With the chunks that will be read next. The disk reads them side by side.
+    /// The chunk to read, and the chunks that will be read next. The disk reads those ahead in the background.
     Read(Arc<Chunk>, Vec<Arc<Chunk>>),
 }
 
@@ -204,10 +204,10 @@ impl Sessions {
 }
 
 impl Round {
-    /// Blocks. After an error, the replica cannot go on.
+    /// Runs the pending read or writes, and blocks meanwhile. After an error, the replica cannot go on.
     pub fn run_io(&mut self) -> io::Result<()> {
         match self.io.take() {
-            // After a failure the chunk stays in memory, and no snapshot succeeds without it.
+            // A failed write is ignored here: the chunk stays in memory, and no snapshot succeeds until it is written.
             Some(Io::Write(files)) => files.iter().for_each(|file| drop(file.flush())),
             Some(Io::Read(chunk, next)) => {
                 next.iter().for_each(|next| next.read_ahead());
@@ -251,7 +251,8 @@ impl Round {
         }
     }
 
-    /// A step that needs a chunk's content asks for it, and changes nothing. So the next call finds the same step.
+    /// Takes one step on a queue. A step that needs a chunk's content only asks for the read, and changes nothing. So the next
+    /// call finds the same step, now with the content.
     fn step(
         &mut self,
         queue: &mut Queue,

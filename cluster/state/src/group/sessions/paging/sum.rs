@@ -12,9 +12,11 @@ pub struct ChunkSum {
     pub file_bytes: u64,
     /// The memory of the summaries.
     pub memory_bytes: u64,
-    /// The part of the loaded copies that does not count against the disk limit. Otherwise a returning reader would cause a cut.
+    /// The part of the loaded copies that does not count against the disk limit. A copy counts half in a chunk, so without this
+    /// exemption the loads of a returning reader would cause a cut.
     pub exempt_bytes: u64,
-    /// The chunks in packs, as a queue's limit counts them. And the same for all that was written into those packs.
+    /// `packed_bytes` is the size of the chunks in packs, as a queue's limit counts it. `pack_bytes` is the size of all that was
+    /// written into those packs. The difference is dead space.
     pub packed_bytes: u64,
     pub pack_bytes: u64,
 }
@@ -47,7 +49,7 @@ impl ChunkSum {
         *self = self.zip(Self::of(chunk, with_pack), u64::saturating_sub);
     }
 
-    /// One chunk of each pack stands for that pack.
+    /// The sums for one chunk. Set `with_pack` for exactly one chunk of each pack, so that the pack counts once.
     pub(in crate::group::sessions) fn of(chunk: &Chunk, with_pack: bool) -> Self {
         let packed = chunk.packed.as_ref();
         Self {

@@ -13,11 +13,12 @@ use twox_hash::XxHash3_64;
 use super::{QueueEntry, Size, Stage};
 use crate::group::sessions::{PayloadFiles, Stored};
 
-/// A band has at most this part of the copies that expire, and of their bytes.
+/// A summary counts the expiring copies in *bands*, which are ranges of expiry times. A band has at most those copies, and their
+/// bytes, divided by this number.
 const BANDS: u64 = 8;
-/// A chunk is written again when this part of its expiring copies, or of their bytes, has expired.
+/// A chunk is written again when the expired share of its expiring copies, or of their bytes, reaches one in this number.
 const REWRITE_PART: u64 = 4;
-/// It waits this long for that, because the other copies may expire a moment later.
+/// That rewrite waits this long, because the other copies may expire a moment later.
 const REWRITE_DELAY_MS: u64 = 2_000;
 /// The memory of a chunk without its bands and slots: in its queue, in the store, and in two snapshots.
 const MEMORY_BYTES: usize = 512;
@@ -39,8 +40,8 @@ pub struct Packed {
     pub live: LiveBytes,
 }
 
-/// The part of `ChunkPlace::pack_bytes` that the queues of one state still hold. The chunks of a pack share it. Snapshots and
-/// backups may keep a chunk alive for longer, so the `Arc` cannot tell.
+/// The part of `ChunkPlace::pack_bytes` that the queues of one state still hold. The chunks of a pack share this counter. The
+/// count of an `Arc` cannot replace it, because snapshots and backups may keep a chunk alive for longer.
 pub type LiveBytes = Arc<AtomicU64>;
 
 impl Chunk {
@@ -51,7 +52,7 @@ impl Chunk {
         mut refusers: impl Iterator<Item = Vec<u32>>,
         is_broadcast: impl Fn(&Stored) -> bool,
     ) -> io::Result<(Bytes, ChunkSummary)> {
-        // A buffer that grows would leave blocks of many sizes in the allocator.
+        // Reserve the full size at once. A buffer that grows would leave blocks of many sizes in the allocator.
         let sizes = copies
             .clone()
             .flat_map(|copy| &copy.message)
@@ -129,7 +130,8 @@ impl Chunk {
         Ok(read(&self.file)?.map(|all| all.slice(start..start + place.bytes as usize)))
     }
 
-    /// A lost file gives copies that cannot be sent. So they are counted as dropped, and the later copies keep their sequence numbers.
+    /// Decodes the content of the chunk. For a lost file, it returns placeholders that cannot be sent. They are then counted as
+    /// dropped, and the later copies keep their sequence numbers.
     fn decode(&self, data: Option<Bytes>) -> io::Result<Vec<ChunkCopy>> {
         let count = self.summary.copies as usize;
         let Some(mut data) = data else {

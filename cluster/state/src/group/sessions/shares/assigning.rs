@@ -3,9 +3,10 @@
 //! `WaitByTopic` and `WaitSticky` have *affinity*: they bind a message to one member. The message waits until that member has capacity,
 //! and the messages for other members pass it.
 //!
-//! A member that holds up the queue is *stalled*, and loses its place. That happens only while messages wait and another member is idle:
-//! after ten seconds without progress, or at once if the queue is half full and the idle member may take its messages. The member keeps
-//! the messages that it has.
+//! A member that holds up the queue is *stalled*: its topics go to other members, or with `WaitSticky` it becomes the last
+//! choice. That happens only while messages wait and another member is idle. It happens after ten seconds without progress, or at
+//! once if the queue is half full and the idle member may take the messages. The stalled member keeps the messages that it
+//! already has.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use super::share::{Share, ShareContext};
 use super::slots::{score, slot_of, topic_hash};
 use super::tracks::TrackKey;
 
-/// The most messages that one round of assignments passes. The next command continues, or the leader's sweep.
+/// The most messages that one round of assignments passes over. The next command continues from there, or else the leader's sweep
+/// does.
 pub(super) const PASSES_MAX: usize = 16_384;
 
 impl Share {
@@ -113,7 +115,8 @@ impl Share {
         }
     }
 
-    /// Tells whether a member has not refused this message, and would pass no parked one with it.
+    /// Tells whether a member may get this message. It must not have refused it, and no earlier parked message may be waiting for
+    /// it.
     pub fn may_take(&self, member: &Member, sequence: u64) -> bool {
         sequence < self.queue.mark(member.passed_chunks)
             && !self.returned.is_refused_by(sequence, &member.client)
@@ -288,7 +291,8 @@ impl Share {
         }
     }
 
-    /// Begins the turn of each lane at another member. The lanes may have got the joins in different orders.
+    /// Gives each lane a different round-robin position, so that the lanes do not all begin with the same member. The members are
+    /// sorted first, because the lanes may have got the joins in different orders.
     pub fn spread_turns(&mut self, join: &JoinShare) {
         if self.lane.get().is_none() || join.credit.is_none() || self.has_affinity() {
             return;
@@ -362,7 +366,8 @@ impl Share {
             self.has_affinity() && self.has_waiting() && self.members.iter().any(Member::is_idle);
         is_held_up.then_some(())?;
         let replaceable = (is_urgent && !self.rights.is_empty()).then(|| self.replaceable());
-        // A member that waits for stray moves must get those messages before later ones go elsewhere.
+        // A member with stray moves is not replaced early. Their messages may come back, and it must get them before later ones
+        // go to other members.
         let is_pressed = |at: usize| {
             is_urgent
                 && self.members[at].stray_moves.is_empty()
@@ -374,7 +379,8 @@ impl Share {
             let is_due = is_pressed(at) || now_ms >= self.assigned_ms + STALL_MS;
             return (is_due && self.members[at].is_full()).then_some(at);
         } else if self.strategy == ShareStrategy::WaitSticky {
-            // Each member may be the first reader of some messages. It holds up those behind it.
+            // With different rights, each member may be the first choice for some messages. So any member before the last idle
+            // one may hold that one up.
             end = self.members.iter().rposition(Member::is_idle)?;
         }
         (0..end).find(|at| {
@@ -383,8 +389,9 @@ impl Share {
         })
     }
 
-    /// The members of the newest waiting message and of the next unsent one, each if an idle member may read that message. A search of
-    /// all messages would be too slow, and these two change as the queue grows.
+    /// The members that an idle member could replace. Only two messages are checked: the newest waiting one, and the next unsent
+    /// one. The member of each is returned if an idle member may read that message. A search of all messages would be too slow,
+    /// and these two change as the queue grows.
     fn replaceable(&self) -> [Option<usize>; 2] {
         let unsent = Some(self.queue.sent_end()).filter(|next| *next < self.queue.head_end());
         [self.returned.waiting().last().copied(), unsent].map(|sequence| {
@@ -402,7 +409,8 @@ impl Share {
         })
     }
 
-    /// Only for old logs. Level 9: a busy member has settled messages as `Deferred`. The other members choose first.
+    /// Only for old logs, of feature level 9. A busy member has settled messages as `Deferred`, so the other members get them
+    /// first.
     pub fn assign_deferred(&mut self, at: usize, context: &mut ShareContext<'_>) {
         let window = std::mem::take(&mut self.members[at].terms.window);
         self.assign(context);

@@ -1,9 +1,9 @@
 //! Finds the messages for parked chunks. The member that a message waits for is its *owner*. Each owner gets its own chunks,
 //! unless rights give one slot several owners.
 //!
-//! The chunk stands at the place of its last message. With `WaitByTopic`, its earlier messages so fall behind those of other slots, but
-//! never behind one of their own slot. With the other strategies, all messages count as one slot.
-//! Only a message with another owner, other readers and another topic may pass within a slot.
+//! A chunk stands in the queue at the place of its last message. With `WaitByTopic`, its earlier messages thus fall behind those
+//! of other slots, but never behind one of their own slot. With the other strategies, all messages count as one slot. Within a
+//! slot, a message may pass another only if they differ in owner, readers and topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -37,7 +37,8 @@ struct Batch {
 struct Search<'a> {
     share: &'a Share,
     rule: SpillRule,
-    /// A member that returns gets these again under their packet ids.
+    /// The messages that members have left open. They are not parked, because a returning member gets them again under their
+    /// packet ids.
     left_open: BTreeSet<&'a u64>,
     batches: BTreeMap<Owner, Batch>,
     /// The batches that have ended, and are worth a chunk.
@@ -51,7 +52,8 @@ struct Search<'a> {
     ahead: Vec<Size>,
 }
 
-/// Old messages that no member will take soon, and whether those are all.
+/// Finds the waiting messages that no member will take soon, in batches for one chunk each. Also returns whether the search was
+/// complete.
 pub(super) fn find_batches(share: &Share, rule: SpillRule) -> (Vec<Parking>, bool) {
     let Some(first) = share
         .returned
@@ -169,7 +171,7 @@ impl Search<'_> {
         }
     }
 
-    /// Tells whether a member may take this message before it has done a chunk of other work.
+    /// Tells whether a member may take this message soon: it has capacity, or less than a chunk of earlier messages to work on.
     fn is_wanted_soon(&mut self, sequence: u64, owner: Owner) -> bool {
         let mut is_wanted = false;
         for at in owner.map_or(0..self.ahead.len(), |at| at..at + 1) {
@@ -183,7 +185,7 @@ impl Search<'_> {
         is_wanted
     }
 
-    /// A small batch stays in memory.
+    /// Ends the batch of this owner. A batch that is too small for a chunk stays in memory.
     fn end(&mut self, owner: Owner) {
         let batch = self
             .batches

@@ -121,12 +121,13 @@ impl Share {
         }
     }
 
-    /// Tells whether a QoS 0 message comes only to keep its place behind a will. It is not for offline members.
+    /// Tells whether this QoS 0 message is queued only to keep its order behind a will. Such a message is not kept for offline
+    /// members.
     pub fn only_orders(&self, message: &Publication) -> bool {
         message.ordered && message.qos == 0 && !self.limits.qos0
     }
 
-    /// Such a message must not be sent twice.
+    /// Tells whether this is a QoS 0 message that is queued to keep its order. It must not be sent twice.
     pub fn is_ordered_qos0(&self, sequence: u64) -> bool {
         let copy = self.queue.copy(sequence).filter(|copy| copy.qos == 0);
         copy.and_then(|copy| copy.message.as_ref())
@@ -153,8 +154,9 @@ impl Share {
         ceiling.narrow(self.own_limits(), &self.queue, bytes, || self.is_read())
     }
 
-    /// Tells whether any number of messages may wait in memory for particular members. Only parking brings those to the disk. Those
-    /// that wait only for a busy member need no cut, because a shortage bounds them.
+    /// Tells whether an unbounded number of messages may wait in memory for particular members. No eviction takes those: only
+    /// parking brings them to the disk. Messages that wait only because their member is busy do not count. In a shortage their
+    /// number is bounded, so they need no cut.
     fn holds_for_members(&self) -> bool {
         let mut pairs = self.members.windows(2);
         let are_unequal = pairs.any(|pair| pair[0].terms.rights != pair[1].terms.rights);
@@ -167,7 +169,8 @@ impl Share {
         rule.packs.is_some() && !self.holds_for_members()
     }
 
-    /// The oldest message that waits for particular members. Before feature level 10, which brings the rule, cuts spare refused ones.
+    /// The oldest message that waits for particular members. Refused messages count only from feature level 10 on, which brings
+    /// the spill rule. Before that level, cuts spare them.
     pub fn first_held(&self, rule: SpillRule) -> Option<u64> {
         let is_held = self.has_affinity()
             || self.has_parked()
@@ -179,8 +182,9 @@ impl Share {
         self.members.iter().any(|member| member.node.is_some())
     }
 
-    /// Applies "drop-old" before a message of this size is added, and returns the limits for it. No command reads a chunk, so the
-    /// oldest one stays until the queue is full without it.
+    /// Applies "drop-old" to a queue with parked chunks, before a message of this size is added. Returns the limits for that
+    /// message. A command cannot read a chunk to drop a part of it. So the oldest chunk stays, beyond the limits, until the queue
+    /// is full without it.
     fn make_space_among_parked(
         &mut self,
         bytes: u64,
@@ -189,7 +193,7 @@ impl Share {
     ) -> QueueLimits {
         while self.has_parked() && limits.overflow() == Overflow::DropOld && bytes <= limits.bytes {
             let oldest = self.oldest_parked();
-            // A shortage has narrowed other limits to what the queue holds, and it must not grow.
+            // That extra room is not given in a shortage, which has narrowed the limits so that the queue does not grow.
             let spare = oldest
                 .filter(|_| limits == self.own_limits())
                 .unwrap_or_default();
@@ -210,7 +214,8 @@ impl Share {
     }
 
     /// Applies expiry and limits to the oldest messages that wait for their members, before a message of this size is added.
-    /// The queue cannot drop them itself, so one silent member would fill it for all others.
+    /// `Queue` counts them as sent, and never drops them. Without this step, one silent member would fill the queue for all
+    /// others.
     fn make_space_among_passed(
         &mut self,
         bytes: u64,
@@ -244,7 +249,8 @@ impl Share {
         first.filter(|_| self.has_affinity())
     }
 
-    /// The oldest message that waits for particular members, if it has expired. Feature level 10 brings the rule.
+    /// The oldest message that waits for particular members, if it has expired. Always `None` below feature level 10, which
+    /// brings the spill rule.
     pub fn first_expired(&self, rule: SpillRule, now_ms: u64) -> Option<u64> {
         let sequence = self.first_held(rule).filter(|_| rule.passed_max > 0)?;
         self.message(sequence)?

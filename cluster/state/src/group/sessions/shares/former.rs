@@ -73,7 +73,7 @@ impl FormerMembers {
             member.settle(*number);
         }
         if !open.is_empty() {
-            // A copy does not keep the log entry in memory.
+            // Copy the bytes, because a slice would keep the whole log entry in memory.
             let name = Bytes::copy_from_slice(&leave.former);
             self.0.insert(name, Former { node, open });
         }

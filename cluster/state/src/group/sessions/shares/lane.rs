@@ -4,8 +4,9 @@
 //!   home:   no lanes --AddLanes--> begun --all lanes exist--> cut --the old jobs are done--> open
 //!   lane:                          shut: it stores, and serves only cleared members -------> open
 //! ```
-//! From the cut on, the home group sends the publishers of other lanes away. Its jobs from before the cut are *old*. A member is
-//! *cleared* when no old job can come to it any more, so the jobs of a lane do not pass earlier ones of their publishers.
+//! From the cutover (`cut`) on, the home group sends publishers that belong to other lanes to those lanes. Its jobs from before
+//! the cutover are *old*. A member is *cleared* when no old job can come to it any more. An added lane serves only cleared
+//! members, so its jobs do not pass earlier jobs of the same publisher.
 
 use flotte_proto::{
     BackupShare, JoinShare, LaneGate, LaneGrowth, LaneWish, QueueRecord, ShareLane,
@@ -16,7 +17,8 @@ use super::moves::Moves;
 use super::returned::Returned;
 use crate::group::sessions::queue::Queue;
 
-/// How long a member may keep an old job before it gets later ones. It may wait for a whole batch.
+/// How long an unacknowledged old job keeps a member from being cleared. The wait is bounded because the client may need a whole
+/// batch before it acknowledges.
 const KEPT_MAX_MS: u64 = 1_000;
 /// How long a lane that may open waits for members that only the home group has.
 const JOINED_WITHIN_MS: u64 = 5_000;
@@ -24,9 +26,9 @@ const JOINED_WITHIN_MS: u64 = 5_000;
 /// How a queue without lanes can get them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Growing {
-    /// When the cluster has more nodes than replicas.
+    /// The queue gets lanes by itself when the cluster has more nodes than replicas.
     Automatic,
-    /// The queue is older than that rule, or comes from a backup.
+    /// The queue gets lanes only on request, because it is older than that automatic rule, or comes from a backup.
     OnRequest,
     /// Also only on request, because a member takes few jobs at a time, or its node forbids lanes.
     Unwanted,
@@ -157,7 +159,8 @@ impl Lane {
         Some(queue.count_until(growth.cut_ms.unwrap_or(u64::MAX)))
     }
 
-    /// Call it when the connection of the member `at` begins or ends. With affinity, that gives old jobs to other members.
+    /// Withdraws the clearance of the member `at`. Call it when its connection begins or ends. With affinity, that gives old jobs
+    /// to other members, so all members lose their clearance.
     pub fn withdraw_clearance(&self, members: &mut [Member], at: usize, has_affinity: bool) {
         members[at].through_ms = None;
         if self.is_shut() {
@@ -172,7 +175,8 @@ impl Lane {
         }
     }
 
-    /// Looks at the old jobs in the home group. Returns `None` unless the share has added lanes, and has had its cut.
+    /// Runs in the home group, and tells the added lanes which members they may serve. Returns `None` unless the share has added
+    /// lanes, and has had its cutover.
     pub fn gate(
         &mut self,
         members: &mut [Member],
@@ -204,7 +208,8 @@ impl Lane {
         Some(gate)
     }
 
-    /// With affinity, the lane must know the same members as the home group. Otherwise it would choose others.
+    /// Applies the home group's `gate` in an added lane. With affinity, its clearances count only if the lane knows the same
+    /// members as the home group. Otherwise the lane would choose different members.
     pub fn pass_gate(
         &mut self,
         gate: &LaneGate,
@@ -220,7 +225,8 @@ impl Lane {
             self.growth = None;
         }
         let is_in = |list: &[u64], one: &Member| list.binary_search(&one.connection_hash()).is_ok();
-        // A stall gives old jobs to other members, and its end gives them back. So only this gate's clearances hold then.
+        // When a member stalls, its old jobs go to other members, and they return when the stall ends. So after either change,
+        // earlier clearances are void, and only those of this gate count.
         let has_changed = |one: &Member| one.is_shut && one.is_stalled != is_in(&gate.stalled, one);
         let shuts_all = agrees && connected(members).any(has_changed);
         for member in members {
@@ -248,8 +254,9 @@ impl Lane {
         wishes.max()
     }
 
-    /// Returns the cleared and the stalled members, and ends the growth if nobody needs to wait any more. If a cleared member gives
-    /// an old job back, that may follow later ones. `waits` tells whether an old job has no member.
+    /// Returns the cleared and the stalled members, and opens the added lanes if nobody needs to wait any more. If a cleared
+    /// member gives an old job back, that job may arrive after later ones. `waits` tells whether some old job is not assigned
+    /// yet.
     fn review(
         &mut self,
         members: &mut [Member],
@@ -269,7 +276,7 @@ impl Lane {
             }
         }
         let are_all_cleared = gate.cleared.len() == connected(members).count().max(1);
-        // Open lanes would give a stalled member its place back, and wait for it anew.
+        // The lanes stay shut while a member is stalled. Open lanes would give it its topics back, and wait for it again.
         if self.has_old_jobs(old.queue) && (waits || !are_all_cleared) || !gate.stalled.is_empty() {
             return gate;
         }

@@ -16,12 +16,12 @@ use super::share::Share;
 use super::{Apply, Shares};
 use crate::backup::message::lists;
 
-/// The most members that the home group names to a lane. Replies are state, so they must be small.
+/// The most members that the home group names in one reply to a lane. Replies are part of the state, so they must be small.
 const NAMED_MAX: usize = 16;
 
 impl Shares {
-    /// What the other lanes of a share must be, if this is its home group. `index` is that of the entry being applied: a share that
-    /// a later command of this entry creates has it as its generation.
+    /// The order that tells the other lanes of a share what they must be, if this is its home group. `index` is that of the entry
+    /// being applied. If a later command of this entry creates the share, that index becomes its generation.
     pub fn lane_order(&self, text: &[u8], index: u64) -> SetLane {
         self.order(text, index, NAMED_MAX)
     }
@@ -179,8 +179,9 @@ impl Shares {
             .then_some((group, lane.generation))
     }
 
-    /// Tells whether a message on the detour is for a queue that has ended. A later queue must not take it: a repeat may have come
-    /// to another of its groups. Each number is 0 unless the message is on that part of the detour.
+    /// Tells whether a message on the detour is for a queue that has ended. A later queue of the same name must not take it,
+    /// because a repeat of the message may have reached another of its groups. `generation` and `detour_version` are each 0
+    /// unless the message is on that part of the detour.
     pub fn has_ended_for(&self, text: &[u8], generation: u64, detour_version: u64) -> bool {
         let share = || self.all.get(str::from_utf8(text).ok()?);
         let has_lane = || {

@@ -55,11 +55,11 @@ pub(super) struct Terms {
     pub lane_wish: LaneWish,
 }
 
-/// How long a member may make no progress.
+/// How long a member without capacity may make no progress before it counts as hanging.
 pub(super) const STALL_MS: u64 = 10_000;
 
-/// What a lane knows about the jobs that a member's node has *taken*. A job that is assigned but not taken goes back to the lane
-/// without a trace, also at QoS 2. The member's *credit* limits those jobs.
+/// What a lane knows about the jobs that a member's node has *taken*. A job that is assigned but not taken was never sent, so it
+/// can go to another member, even at QoS 2. The member's *credit* limits the number of such jobs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Credit {
     /// The jobs from this number on are not known to be taken. At QoS 1, they may have been sent.
@@ -84,19 +84,21 @@ pub(super) struct Member {
     pub left_open: BTreeMap<u64, u64>,
     /// Messages below this number may have been sent on previous connections.
     pub repeated_end: u64,
-    /// The state time since which the member has had no capacity and has settled nothing. 0 if that is not timed: see `stalls`.
+    /// The state time since which the member has had no capacity and has settled nothing. 0 if that is not being timed: see
+    /// `assigning`.
     pub full_since_ms: u64,
-    /// The member's topics go to other members.
+    /// The member has held up the queue, so its topics go to other members.
     pub is_stalled: bool,
-    /// The keys of the pending moves to previous connections. Those messages may come back, so no later message passes them.
+    /// The keys of the pending moves to previous connections. Those messages may come back, so the member gets no later message
+    /// until the moves have ended.
     pub stray_moves: BTreeSet<u64>,
     /// `None` while the member is offline, or below feature level 10.
     pub credit: Option<Credit>,
-    /// How many parked chunks the member may pass, from the first one on: see `passing`.
+    /// How many parked chunks the member may pass, from the first one on: see `parking`.
     pub passed_chunks: usize,
     /// The messages below this number were assigned under other rights, so their refusals do not count.
     pub old_rights_end: u64,
-    /// This added lane gives the member no jobs yet: see `growth`.
+    /// This added lane gives the member no jobs yet: see `lane`.
     pub is_shut: bool,
     /// In the home group of added lanes, the state time since which the member has been sent all its old jobs.
     pub through_ms: Option<u64>,
@@ -254,7 +256,7 @@ impl Member {
     /// Assigns a message of this size under the number `end`.
     pub fn give(&mut self, one: Given, bytes: u64) {
         self.restore(one, if self.terms.counts_open { bytes } else { 0 });
-        // The number determines the packet id. A message with the id of an open message would stop all later ones.
+        // Skip numbers whose packet id is still in use. A message with the id of an open message would block all later ones.
         while self.terms.counts_open && self.is_id_taken(self.end) {
             self.end += 1;
         }
@@ -341,17 +343,17 @@ impl Member {
         given.map(|(number, (given, _))| (number, given)).collect()
     }
 
-    /// Tells whether it could take more, and has not lost its place.
+    /// Tells whether the member could take more messages, and is not stalled.
     pub fn is_idle(&self) -> bool {
         self.has_capacity() && !self.is_stalled
     }
 
-    /// Tells whether it is connected, and its window is full.
+    /// Tells whether the member is connected and may be served, but has no capacity.
     pub fn is_full(&self) -> bool {
         self.node.is_some() && !self.is_shut && !self.has_capacity()
     }
 
-    /// Tells whether it has been full for [`STALL_MS`] without progress.
+    /// Tells whether the member has been full for [`STALL_MS`] without progress.
     pub fn hangs(&self, now_ms: u64) -> bool {
         self.full_since_ms != 0 && now_ms >= self.full_since_ms + STALL_MS
     }

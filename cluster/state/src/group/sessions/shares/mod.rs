@@ -115,7 +115,7 @@ pub struct Apply<'a> {
     /// The feature level of the log entry.
     pub level: FeatureLevel,
     pub ceiling: Ceiling,
-    /// They may lower the ceiling of a lane.
+    /// The stops in force. They may lower the ceiling of a lane.
     pub stops: &'a [StopRecord],
     /// Collects who must be notified.
     pub updates: Updates,

@@ -1,11 +1,12 @@
 //! Moves messages into chunks while they wait for particular members, and back. So a member that is away, hangs or is slow fills the disk
 //! and not the memory, and the others go on. See `batches` for the content of a chunk.
 //!
-//! A member *passes* the parked chunks that hold no message for it. The answer needs no file. It may be a needless "no" after members
-//! have changed. The member then loads the chunk, and may pass the new chunks that are made of it.
+//! A member *passes* the parked chunks that hold no message for it. That is decided without reading the chunk's file. After the
+//! members have changed, a member may therefore stop at a chunk needlessly. It then loads the chunk, and may pass the new chunks
+//! that are made of it.
 //!
-//! Loading pauses while too many messages wait in memory for particular members. That happens only if they cannot be parked. A message
-//! is *stranded* if only offline or hung members may read it. Those pause nothing.
+//! Loading pauses while too many messages wait in memory for particular members. That happens only if they cannot be parked. A
+//! message is *stranded* if only offline or hung members may read it. Stranded messages do not count towards that pause.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,16 +27,18 @@ use crate::group::sessions::Counts;
 use crate::group::sessions::paging::AHEAD_BYTES_MAX;
 use crate::group::sessions::queue::{Chunk, Demand, ParkedChunk, Room, Size};
 
-/// A search takes linear time, so it waits until this part of the waiting messages is new.
+/// A search for messages to park takes linear time. So it runs only when the new waiting messages are more than all waiting ones
+/// divided by this number.
 const NEW_PART: u64 = 3;
-/// The chunks of an owner are at most this many times smaller than others.
+/// A parked chunk shrinks at most to an ordinary chunk divided by this number, unless the group is above its size in memory.
 const SHRINKING_MAX: u32 = 8;
-/// They shrink so that about this many messages stay in memory at most. A step may visit them all.
+/// Parked chunks shrink so that at most about this many messages stay in memory for their owners, because one step may visit all
+/// of them.
 const OWNED_MAX: u32 = 32_768;
-/// In a short memory, a new chunk has up to this part of the parked messages.
+/// While memory is short, a new chunk holds up to the number of parked messages divided by this number.
 const GROWTH_PART: u32 = 4;
 
-/// A number is the place of a parked chunk.
+/// One action of parking. `Unpark` and `Expire` take the place of a parked chunk.
 #[derive(Debug, Clone)]
 pub(in crate::group::sessions) enum ParkingStep {
     /// Looks for messages to park.
@@ -80,7 +83,7 @@ impl Share {
 
     pub fn may_load(&self, rule: SpillRule, now_ms: u64) -> bool {
         let mut waiting = self.returned.waiting().len();
-        // Without new chunks, they need free memory or a cut.
+        // Stranded messages are left out only if there is a way to hold or drop them: new chunks, free memory, or a cut.
         if rule.chunk_copies > 0 || rule.head_kib > 0 || self.limits.overflow() == Overflow::DropOld
         {
             waiting -= self.stranded(now_ms);
@@ -89,7 +92,7 @@ impl Share {
         !self.is_read() || waiting <= waiting_max && !self.holds_its_part(rule, now_ms)
     }
 
-    /// Tells whether the memory is too short for more messages that wait for busy members. No eviction can take those.
+    /// Tells whether the memory is too short for more messages that wait for busy members. No eviction can take such messages.
     pub fn holds_its_part(&self, rule: SpillRule, now_ms: u64) -> bool {
         let max = rule.packs.map_or(0, |packs| packs.waiting_max as usize);
         max > 0 && self.returned.waiting().len() >= max + self.stranded(now_ms)
@@ -161,7 +164,8 @@ impl Share {
         self.has_parked() && self.new_waiting >= PASSES_MAX as u64
     }
 
-    /// Each busy owner has up to two chunks in memory: one to read, and one to fill. Together, they take half of what the rule allows.
+    /// The rule with the size of parked chunks. Each busy owner has up to two chunks in memory: one to read, and one to fill. The
+    /// size is chosen so that all of these take half of the waiting messages that the rule allows.
     fn parking_rule(&self, mut rule: SpillRule) -> SpillRule {
         if let Some(least) = waiting_max(rule) {
             // The chunks grow with the backlog, so that a long one needs few files.
@@ -177,7 +181,8 @@ impl Share {
         rule
     }
 
-    /// A chunk that a member with capacity has reached. While loading pauses, it must hold nothing for a slower member.
+    /// The place of a parked chunk to load, because a member with capacity has reached it. While loading pauses, the chunk must
+    /// hold nothing for a slower member.
     fn wanted_chunk(&self, rule: SpillRule, now_ms: u64) -> Option<usize> {
         let is_paused = self.has_affinity() && !self.may_load(rule, now_ms);
         let is_slow = |one: &Member| one.is_full() && !one.is_stalled && !one.hangs(now_ms);
@@ -289,7 +294,7 @@ impl Share {
         self.pass_from(place);
     }
 
-    /// Lets the members that stand before this chunk go as far as they may.
+    /// Advances the members that have stopped before the chunk at `from`, past all chunks that they may pass.
     fn pass_from(&mut self, from: usize) {
         let mut moving = Vec::from_iter(
             (0..self.members.len()).filter(|at| self.members[*at].passed_chunks == from),
@@ -341,7 +346,7 @@ impl Share {
         }
     }
 
-    /// A hash of all that decides between a member and these sorted owners, besides refusals.
+    /// A hash of everything that decides whether a message goes to this member or to one of the sorted `owners`, except refusals.
     pub fn lineup(&self, at: usize, owners: &[Arc<[u8]>]) -> u64 {
         let client = &self.members[at].client;
         let rivals = self.members.iter().filter(|one| {
@@ -354,7 +359,8 @@ impl Share {
         })
     }
 
-    /// Tells whether the strategy would rather give each message to a member that has refused none, and may read what this one may.
+    /// Tells whether the strategy prefers another member for each message of the chunk. That member must have refused none of
+    /// them, and must be allowed to read all that this member may.
     fn prefers_others(&self, at: usize, one: &ParkedChunk) -> bool {
         let member = &self.members[at];
         let is_willing = |other: &Member| {
@@ -387,7 +393,8 @@ impl Share {
     }
 }
 
-/// Set while evictions cannot keep the group within its memory. They take no waiting job, so those are parked from this number on.
+/// The number of waiting jobs from which they are parked early. It is set only while evictions cannot keep the group within its
+/// memory, because no eviction takes a waiting job.
 fn waiting_max(rule: SpillRule) -> Option<u32> {
     Some(rule.packs?.waiting_max).filter(|max| *max > 0)
 }

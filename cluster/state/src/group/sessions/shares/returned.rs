@@ -1,6 +1,6 @@
 //! The messages that members of a shared subscription gave back, and which members have refused them. A member refuses a message
-//! that it may not read. It is not asked again before its rights change, so no message circles for ever. Messages that wait for the
-//! member of their topic are here too: see `affinity`.
+//! that it may not read. It is not asked again before its rights change, so no message circles for ever. Messages that wait for
+//! the member of their topic are here too: see `assigning`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ pub(super) struct Returned {
     waiting: BTreeSet<u64>,
     /// What each member has refused. Such a message waits, or is assigned to another member. No set is empty.
     refused: BTreeMap<Client, BTreeSet<u64>>,
-    /// A member has refused all waiting messages below this number. It only shortens the search, so snapshots omit it.
+    /// For each member, a sequence below which it has refused all waiting messages. It only shortens the search, so snapshots
+    /// omit it.
     refused_below: BTreeMap<Client, u64>,
     /// Set while messages wait for particular members.
     pub tracks: Option<Tracks>,
@@ -69,7 +70,8 @@ impl Returned {
         }
     }
 
-    /// Takes the oldest waiting message that one of these members has not refused. Each takes only those below its number.
+    /// Takes the oldest waiting message that one of these members has not refused. Each member comes with a sequence number, and
+    /// takes only messages below it.
     pub fn take<'a>(
         &mut self,
         mut clients: impl Iterator<Item = (&'a Client, u64)>,

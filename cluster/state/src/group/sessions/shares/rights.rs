@@ -122,7 +122,8 @@ impl Rights {
         else {
             return false;
         };
-        // A queue counts more bytes for a message than its packet has.
+        // The queue counts more bytes for a message than its packet has. So only a message above the limit by that count needs
+        // the exact check.
         let limit = self
             .terms
             .packet_limit

@@ -36,11 +36,12 @@ use super::switch::Switch;
 use crate::group::PageSize;
 use crate::outbox_keys::OutboxKeys;
 
-/// The queue keeps this many slots of settled messages, or as many as it has assigned and passed messages.
+/// The queue keeps this many slots of settled messages before `close_gaps` frees them. It keeps more if it has more assigned and
+/// passed messages than that.
 pub(super) const GAPS_MAX: u64 = 4_096;
 
-/// This file has its members and what they report. `enqueuing` adds messages, `assigning` gives them to members, `parking` moves
-/// them to the disk, and `records` writes snapshots.
+/// One shared queue, or one lane of it. This file handles its members and their reports. `enqueuing` adds messages, `assigning`
+/// gives them to members, `parking` moves them to the disk, and `records` writes snapshots.
 #[derive(Debug)]
 pub(super) struct Share {
     /// `$share/NAME/FILTER`.
@@ -58,11 +59,11 @@ pub(super) struct Share {
     pub next_number: u64,
     /// Decides which member with capacity gets the next message.
     pub strategy: ShareStrategy,
-    /// Where the search for the next member begins.
+    /// The round-robin position: where the search for the next member begins.
     pub turn: usize,
     /// With `WaitSticky`, the state time at which a message was last assigned.
     pub assigned_ms: u64,
-    /// The messages that began to wait since the last search for messages to park: see `parking`.
+    /// The number of messages that began to wait since the last search for messages to park: see `parking`.
     pub new_waiting: u64,
     /// The last assignment may have stopped early for lack of memory. Only the invariants read it, so it is in no snapshot.
     pub may_have_paused: bool,
@@ -200,7 +201,8 @@ impl Share {
         Some(self.wanted())
     }
 
-    /// Call it before the member at this place gets the terms of a join.
+    /// Records the rights of a joining member, and recalls the messages that it may be able to read: see `rights`. Call it before
+    /// the member at this place gets the terms of the join.
     fn learn_rights(&mut self, at: usize, join: &JoinShare) {
         for other in 0..self.members.len() {
             if other == at || self.members[other].terms.rights != join.rights {
@@ -214,7 +216,8 @@ impl Share {
         }
     }
 
-    /// Lets the messages wait again that this member is only asked about. Its refusals of them will not count.
+    /// Takes back the messages that this member may not read, and has got only so that its node refuses them. They wait again,
+    /// and its refusals of them will not count.
     fn recall(&mut self, at: usize) {
         let member = &mut self.members[at];
         if !self.rights.contains(member.terms.rights) {
@@ -249,7 +252,7 @@ impl Share {
     pub fn settle(&mut self, at: usize, settled: &SettledSession, context: &mut ShareContext<'_>) {
         let mut is_busy = false;
         if settled.runs.is_empty() && settled.intake.is_none_or(|one| one.gives_back.is_none()) {
-            // The member works on the messages of other lanes.
+            // An empty report says that the member is busy with the messages of other lanes. That counts as progress.
             self.members[at].full_since_ms = 0;
         }
         for run in &settled.runs {
@@ -313,18 +316,18 @@ impl Share {
             credit,
             gives_back,
         } = report;
-        // The repeats of a previous connection stay, and use no credit.
+        // Messages that are repeated from a previous connection are never given back, and use no credit.
         let untaken = taken_end.max(self.members[at].repeated_end);
         if let Some(random) = gives_back {
             for (number, sequence) in Vec::from_iter(self.members[at].unmoved(untaken)) {
                 self.members[at].remove(number);
                 self.returned.insert(sequence);
             }
-            // The member's node has ignored all updates since it proposed this.
+            // Wake the member's node, which has ignored all updates since it proposed this give-back.
             context
                 .updates
                 .push(Arc::clone(&self.members[at].watcher_key));
-            // Otherwise all lanes would try the same member next.
+            // Choose a random round-robin position. Otherwise all lanes would try the same member next.
             self.turn = random as usize % self.members.len();
         }
         let member = &mut self.members[at];
@@ -354,7 +357,8 @@ impl Share {
         }
     }
 
-    /// An offline member may return with other rights, so its refusals drop nothing. Below feature level 10, joins name no rights.
+    /// Tells whether a message that all members have refused may be dropped. Not while a member is offline, because it may return
+    /// with other rights. Below feature level 10, joins name no rights, so the refusals of offline members count too.
     pub fn may_drop_refused(&self) -> bool {
         !self.members.is_empty()
             && self
@@ -448,16 +452,16 @@ impl Share {
         self.handle_members_changed();
     }
 
-    /// Frees the slots of settled messages. The queue keeps them while an earlier message is unsettled, and that can last for ever.
-    /// So the assigned and passed messages get new sequences without gaps, in the same order. This takes time linear in their number,
-    /// and runs so rarely that the time for each settled message is constant.
+    /// Frees the slots of settled messages. The queue keeps such a slot while an earlier message is unsettled, and that can last
+    /// for ever. So this gives the assigned and passed messages new sequences without gaps, in the same order. That takes time
+    /// linear in their number, but it runs so rarely that the time for each settled message is constant.
     pub fn close_gaps(&mut self, moves: &mut Moves) {
         let gaps = self.queue.gaps();
         let messages = self
             .queue
             .sent_end()
             .saturating_sub(self.queue.first() + gaps);
-        // Such a member proves feature level 8.
+        // Only renumber from feature level 8 on. A member with `counts_open` proves that the cluster has that level.
         let is_known = || self.members.iter().any(|one| one.terms.counts_open);
         if gaps <= GAPS_MAX.max(messages) || !is_known() {
             return;
@@ -467,7 +471,8 @@ impl Share {
         self.renumber(&old, end, moves);
     }
 
-    /// Tells all holders that the messages below `end`, with the sequences `old`, are now numbered from the front of the queue.
+    /// Updates all records that name a message by its sequence. The messages below `end` had the sequences `old`, and are now
+    /// numbered from the front of the queue.
     pub fn renumber(&mut self, old: &[u64], end: u64, moves: &mut Moves) {
         let first = self.queue.first();
         let new = |sequence: u64| {
@@ -488,7 +493,7 @@ impl Share {
     /// Finishes a move, whether the chosen member's session has taken the message or not.
     pub fn moved(&mut self, outcome: &MovedCopy, one: &Move, context: &mut ShareContext<'_>) {
         if !outcome.taken && context.level >= FeatureLevel::CHUNKS {
-            // A running backup knows this message by its address.
+            // Keep the message in memory, because a running backup identifies it by its address.
             self.queue.pin(one.sequence);
         }
         match outcome.taken {
@@ -548,7 +553,7 @@ impl Share {
         fits.collect()
     }
 
-    /// Only the home group knows whether the share has members.
+    /// Tells whether the share can end because it has no members. Only its lane in the home group can know that.
     pub fn is_unused(&self) -> bool {
         self.members.is_empty() && self.lane.other().is_none()
     }
@@ -558,7 +563,8 @@ impl Share {
             true => Wants::All,
             false => Wants::Reliable,
         };
-        // A message for a missing lane would pass the queue by.
+        // Added lanes are announced only after the cutover, when all of them exist. A message for a missing lane would miss the
+        // queue.
         let lane = self
             .lane
             .get()
