@@ -8,7 +8,6 @@ use flotte_cluster_steps::clients::budget::Memory;
 use flotte_cluster_steps::duties::presence::{Receiver, Round as PresenceRound};
 use flotte_cluster_steps::link::{Delivered, Unsettled};
 use flotte_cluster_types::id::NodeId;
-use flotte_mqtt::QoS;
 use flotte_proto::{
     ClientsRequest, ClientsResponse, Forward, LoginsRequest, LoginsResponse, OrderTopic, OutboxKey,
 };
@@ -58,8 +57,8 @@ pub type Wanted = Box<dyn Fn() -> bool + Send>;
 pub struct AllEnqueued {
     /// Resolves to true once the message is enqueued everywhere, or to false if this incarnation ends before that is known.
     pub is_done: BoxFuture<'static, bool>,
-    /// The QoS whose way the message has taken. `None` if it was dropped.
-    pub route_qos: Option<QoS>,
+    /// Resolves when no later message of its client can pass it. It does nothing until it is polled.
+    pub is_ahead: Option<BoxFuture<'static, ()>>,
     /// Held until the message has left the outbox.
     pub attempt: Option<Arc<Repeatable>>,
 }

@@ -70,7 +70,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
     }
     one_of! {
         crate::backlogs::FindUrgent,
-        crate::context::outlook::Notice,
+        crate::context::outlook::Bulletin,
         crate::context::unspread::Report,
         crate::endpoints::clients::bans::CloseBanned,
         crate::endpoints::cluster::bridges::FindBridges,

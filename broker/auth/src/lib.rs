@@ -190,13 +190,13 @@ impl Authenticator {
             let candidate = table.candidate(username);
             move || table.verify(candidate, &password)
         };
-        self.verify_in_turn(username, from, remembered, verification)
+        self.verify_with_permit(username, from, remembered, verification)
             .await
     }
 
     /// Runs a slow verification with a permit, unless the password is `remembered` by then. Both give a text for the caller if
     /// it is correct.
-    async fn verify_in_turn<V: FnOnce() -> Option<Arc<str>> + Send + 'static>(
+    async fn verify_with_permit<V: FnOnce() -> Option<Arc<str>> + Send + 'static>(
         &self,
         username: &str,
         from: IpAddr,

@@ -17,7 +17,7 @@ use crate::watch::Watch;
 /// Operations that start before the sockets are served again.
 const BURST_MAX: usize = 1024;
 /// The longest sleep. Ctrl-C and due pings are noticed within this time.
-const TICK: Duration = Duration::from_millis(100);
+const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// How long a load goes on.
 #[derive(Clone, Copy)]
@@ -235,7 +235,7 @@ impl<'a> Engine<'a> {
     }
 
     fn turn(&mut self, wake: Duration) -> Result<(), Error> {
-        let tick = self.pool.next_tick(TICK);
+        let tick = self.pool.next_tick(SLEEP_MAX);
         self.pool.turn(wake.min(tick))?;
         self.watch.count(take(&mut self.pool.context.meters.fresh));
         self.watch.check()

@@ -24,7 +24,7 @@ use super::repeats::Repeats;
 use super::subscriptions::Requests;
 
 /// How often keep-alive and the drain are checked.
-const TICK: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// How long a draining node waits for the messages in flight.
 const FINISH_MAX: Duration = Duration::from_secs(2);
 
@@ -89,7 +89,7 @@ impl<'a> Relay<'a> {
         echoes: Echoes<'a>,
         keep_alive: KeepAlive,
     ) -> Self {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(CHECK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Relay {
             shared,

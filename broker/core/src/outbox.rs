@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use flotte_auth::acl::{Account, OwnRules, Subject};
+use flotte_cluster::clients::outbox::OutboxFirst;
 use flotte_cluster::handle::{AllEnqueued, OutboxEntry, Wanted};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::wire::{MessageAuthor, Origin, OutboxKey, Retain, RetainResult};
@@ -106,7 +107,7 @@ fn note(shared: &Shared, will: &Outgoing, reason: &'static str, what: &str) {
 fn done() -> AllEnqueued {
     AllEnqueued {
         is_done: futures::future::ready(true).boxed(),
-        route_qos: None,
+        is_ahead: None,
         attempt: None,
     }
 }
@@ -174,12 +175,15 @@ async fn route(
     shared.router.route(&message, &matched, Some(&completion));
     flush_dirty(shared.cluster().lease());
     completion.done();
+    let router = Arc::clone(&shared.router);
+    let is_ahead = OutboxFirst::awaits_links(message.route_qos())
+        .then(|| async move { router.flush_links_to(&matched, &message).await }.boxed());
     // When an incarnation ends, its links close and the wait ends although the message may not be enqueued.
     let is_same_start = move || start.is_some() && shared.cluster().me() == start;
     let is_done = async move { enqueued.await.is_ok() && is_same_start() }.boxed();
     Some(AllEnqueued {
         is_done,
-        route_qos: Some(message.route_qos()),
+        is_ahead,
         attempt,
     })
 }

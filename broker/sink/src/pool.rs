@@ -24,7 +24,7 @@ const GIVES_UP_EVERY: Duration = Duration::from_secs(10);
 const SPARE_WITHIN: Duration = Duration::from_secs(2);
 /// A target that has refused a further connection is not asked for more within this time.
 const FULL_FOR: Duration = Duration::from_secs(60);
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// How many connections a pool opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Pool {
                 place.is_lent = true;
                 return Ok(Loan { open, place });
             }
-            let _ = timeout(TICK, self.changed.notified()).await;
+            let _ = timeout(CHECK_EVERY, self.changed.notified()).await;
         }
     }
 
@@ -226,7 +226,7 @@ impl Pool {
             state.has_sweeper
         };
         while pool.upgrade().is_some_and(sweep) {
-            sleep(TICK).await;
+            sleep(CHECK_EVERY).await;
         }
     }
 }
@@ -396,10 +396,10 @@ mod tests {
         let pool = Pool::new(SecondHangs(Mutex::new(0), server));
         let first = pool.borrow().await;
         let lose = async move {
-            sleep(TICK).await;
+            sleep(CHECK_EVERY).await;
             drop(first);
         };
-        let (second, ()) = tokio::join!(timeout(2 * TICK, pool.borrow()), lose);
+        let (second, ()) = tokio::join!(timeout(2 * CHECK_EVERY, pool.borrow()), lose);
         assert!(matches!(second, Ok(Ok(_))));
     }
 
@@ -435,7 +435,7 @@ mod tests {
         let pool = pool(Sharing::AtMost(3), &seats, 0);
         work(&pool, 0).await;
         for (wait, open) in [(Duration::ZERO, 3), (IDLE_MAX, 1), (LAST_IDLE_MAX, 0)] {
-            sleep(wait + TICK).await;
+            sleep(wait + CHECK_EVERY).await;
             assert_eq!(8 - seats.available_permits(), open);
         }
     }

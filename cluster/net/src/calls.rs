@@ -132,7 +132,7 @@ impl Session {
     /// See [`Network::notify`](super::Network::notify). No call has the number 0, so the response of an older version finds none.
     pub fn notify(&self, body: Body, priority: Priority) -> bool {
         let mut envelope = priority.envelope(0, body);
-        envelope.is_notice = true;
+        envelope.is_one_way = true;
         self.try_push(envelope, priority)
     }
 

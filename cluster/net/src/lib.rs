@@ -143,7 +143,7 @@ impl Priority {
             call,
             body: Some(body),
             may_wait: self != Self::Now,
-            is_notice: false,
+            is_one_way: false,
         })
     }
 }
@@ -151,7 +151,7 @@ impl Priority {
 /// Handles the requests of peers.
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. It is called in the order of arrival on a stream and must not block. The returned futures run
-    /// concurrently, so work that depends on the order must be done before this method returns. For a notice, only that work runs.
+    /// concurrently, so work that depends on the order must be done before this method returns. For a one-way request, only that work runs.
     fn handle(&self, from: &PeerIdentity, request: Body) -> BoxFuture<'static, Body>;
 
     /// Decides whether to accept a peer whose protocol, id and cluster have been checked. The error is sent to the peer. Called

@@ -112,14 +112,16 @@ impl Names {
     }
 
     /// Resolves the host name of a node. The returned addresses have port 0.
-    pub async fn node(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        if self.server.is_some()
-            && let Ok(records) = self.hosts(name).await
-        {
-            let found = records.found.into_iter();
-            return Ok(found.map(|ip| SocketAddr::new(ip, 0)).collect());
-        }
-        flotte_hosts::lookup(name, 0).await
+    pub fn node<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+        Box::pin(async move {
+            if self.server.is_some()
+                && let Ok(records) = self.hosts(name).await
+            {
+                let found = records.found.into_iter();
+                return Ok(found.map(|ip| SocketAddr::new(ip, 0)).collect());
+            }
+            flotte_hosts::lookup(name, 0).await
+        })
     }
 }
 

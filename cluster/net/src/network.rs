@@ -253,35 +253,39 @@ impl Network {
     }
 
     /// Sends a request and waits for the response. Fails at once if there is no stream.
-    pub async fn call(
+    pub fn call(
         &self,
         to: NodeId,
         request: Body,
         limit: Duration,
-    ) -> Result<Body, CallError> {
-        let session = self.session_of(to)?;
-        let call = async move {
-            session
-                .send(Priority::Now.envelope(0, request), Priority::Now)
-                .await?
-                .wait()
+    ) -> BoxFuture<'_, Result<Body, CallError>> {
+        Box::pin(async move {
+            let session = self.session_of(to)?;
+            let call = async move {
+                session
+                    .send(Priority::Now.envelope(0, request), Priority::Now)
+                    .await?
+                    .wait()
+                    .await
+            };
+            timeout(limit, call)
                 .await
-        };
-        timeout(limit, call)
-            .await
-            .unwrap_or(Err(CallError::Timeout))
+                .unwrap_or(Err(CallError::Timeout))
+        })
     }
 
     /// Like [`call`](Self::call), for a response that may be large. The limit starts again while a slow link brings responses.
-    pub async fn fetch(
+    pub fn fetch(
         &self,
         to: NodeId,
         request: Body,
         limit: Duration,
-    ) -> Result<Body, CallError> {
-        let (session, envelope) = (self.session_of(to)?, Priority::Now.envelope(0, request));
-        let call = async { session.send(envelope, Priority::Now).await?.wait().await };
-        unless_stalled(limit, || session.receiving(), call).await
+    ) -> BoxFuture<'_, Result<Body, CallError>> {
+        Box::pin(async move {
+            let (session, envelope) = (self.session_of(to)?, Priority::Now.envelope(0, request));
+            let call = async { session.send(envelope, Priority::Now).await?.wait().await };
+            unless_stalled(limit, || session.receiving(), call).await
+        })
     }
 
     /// Queues a request without waiting for the response. The peer gets it before any request that is begun afterwards. The limit
@@ -305,7 +309,7 @@ impl Network {
         }
     }
 
-    /// Sends a *notice*: a request that gets no response, and may be lost. It keeps its order among the other requests. Returns `false`
+    /// Sends a one-way request: it gets no response, and may be lost. It keeps its order among the other requests. Returns `false`
     /// if it cannot be queued at once.
     pub fn notify(&self, to: NodeId, request: Body, priority: Priority) -> bool {
         self.session_of(to)
@@ -401,26 +405,28 @@ impl Shared {
 
 impl NetConfig {
     /// Like [`Network::probe`], for a node whose cluster port is closed.
-    pub async fn probe(
-        &self,
-        address: &str,
+    pub fn probe<'a>(
+        &'a self,
+        address: &'a str,
         request: ProbeRequest,
         limit: Duration,
-    ) -> Result<ProbeResponse, CallError> {
-        let probe = async {
-            let channel = self.connect(address, Pinger::Http2).await.map_err(|text| {
-                tracing::debug!(address, error = text, "cannot probe");
-                CallError::Unreachable
-            })?;
-            NodeClient::new(channel)
-                .probe(request)
+    ) -> BoxFuture<'a, Result<ProbeResponse, CallError>> {
+        Box::pin(async move {
+            let probe = async {
+                let channel = self.connect(address, Pinger::Http2).await.map_err(|text| {
+                    tracing::debug!(address, error = text, "cannot probe");
+                    CallError::Unreachable
+                })?;
+                NodeClient::new(channel)
+                    .probe(request)
+                    .await
+                    .map(tonic::Response::into_inner)
+                    .map_err(|status| CallError::Remote(status.message().to_owned()))
+            };
+            timeout(limit, probe)
                 .await
-                .map(tonic::Response::into_inner)
-                .map_err(|status| CallError::Remote(status.message().to_owned()))
-        };
-        timeout(limit, probe)
-            .await
-            .unwrap_or(Err(CallError::Timeout))
+                .unwrap_or(Err(CallError::Timeout))
+        })
     }
 
     /// Opens a new connection to `host:port`. The error is a human-readable text.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use flotte_cluster_process::task::TURNS;
+use flotte_cluster_process::task::YIELDS;
 use flotte_proto::envelope::Body;
 use flotte_proto::{ControlFrame, Envelope, Hello, Piece};
 use futures::Stream;
@@ -283,7 +283,7 @@ impl Stream for Frames {
                         false => Poll::Pending,
                     };
                 }
-                Poll::Pending if self.turns < TURNS => {
+                Poll::Pending if self.turns < YIELDS => {
                     self.turns += 1;
                     // Yield, so that all other ready tasks run first.
                     cx.waker().wake_by_ref();
@@ -347,13 +347,13 @@ mod tests {
     async fn deferrable_envelopes_are_batched_after_yielding() {
         let (outbox, mut frames) = channel(LIMITS, Arc::default());
         outbox.push(deferrable(1), Priority::Now).await.unwrap();
-        for call in 2..=u64::from(TURNS) {
+        for call in 2..=u64::from(YIELDS) {
             assert!(frames.next().now_or_never().is_none());
             outbox.push(deferrable(call), Priority::Now).await.unwrap();
         }
         assert!(frames.next().now_or_never().is_none());
         let frame = frames.next().await.unwrap();
-        assert_eq!(frame.envelopes.len(), usize::from(TURNS));
+        assert_eq!(frame.envelopes.len(), usize::from(YIELDS));
         outbox.push(deferrable(3), Priority::Now).await.unwrap();
         drop(outbox);
         assert_eq!(frames.next().await.unwrap().envelopes.len(), 1);

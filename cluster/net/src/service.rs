@@ -415,7 +415,7 @@ impl Inbound {
                     .await;
             }
         };
-        if envelope.is_notice {
+        if envelope.is_one_way {
             return drop(self.shared.handler.handle(&self.peer, request));
         }
         let permits = match request {

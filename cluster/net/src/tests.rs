@@ -263,7 +263,7 @@ async fn requests_are_handed_over_in_the_order_they_were_sent() {
 }
 
 #[tokio::test]
-async fn a_notice_keeps_its_place_among_the_requests() {
+async fn a_one_way_request_keeps_its_place_among_the_others() {
     let (a, b) = (
         TestNode::start(1, 7, 1).await,
         TestNode::start(2, 7, 1).await,

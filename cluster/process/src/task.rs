@@ -18,11 +18,11 @@ pub const MANY_ITEMS: usize = 10_000;
 
 /// How often a task lets all other ready tasks run before it sends or writes what it has collected. By then, all groups that the
 /// same tick, window or frame has woken have added their part, so no timer is needed.
-pub const TURNS: u8 = 4;
+pub const YIELDS: u8 = 4;
 
-/// Lets the ready tasks of this thread run, [`TURNS`] times. Unlike tokio's `yield_now`, this needs no system call.
+/// Lets the ready tasks of this thread run, [`YIELDS`] times. Unlike tokio's `yield_now`, this needs no system call.
 pub async fn let_others_run() {
-    let mut turns = 0..TURNS;
+    let mut turns = 0..YIELDS;
     let turn = |cx: &mut Context<'_>| {
         if turns.next().is_none() {
             return Poll::Ready(());

@@ -142,8 +142,8 @@ impl Client {
         term_reuse::stored_crc(&self.peers.log, id)
     }
 
-    /// Sends a request as a notice if it only carries the commit index. Its response would repeat that of the previous request, and
-    /// a heartbeat replaces a lost notice. Returns whether the request was sent.
+    /// Sends a request one way if it only carries the commit index. Its response would repeat that of the previous request, and
+    /// a heartbeat replaces a lost one. Returns whether the request was sent.
     fn notify_commit(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let body = || self.envelope(Request::Append(codec::append_out(request.clone())));
         matches!(self.kind, Kind::Log)

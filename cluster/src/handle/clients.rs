@@ -220,7 +220,7 @@ impl Clients<'_> {
             queue.device_patterns =
                 meta.device_patterns().active().topics().patterns().len() as u32;
         }
-        // A full node has already chosen its clients. Those without a will may be new workers.
+        // A full node has already chosen its clients. Those without a will may be new consumers.
         let is_chosen = self.cluster.is_full() && open.will.is_none();
         open.returning_only = !is_chosen
             && self.cluster.is_full_for(group)

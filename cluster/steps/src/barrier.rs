@@ -25,7 +25,7 @@ pub const GATHER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The barrier is shared from this many Up nodes on. In a smaller cluster, the second round trip would cost more than it saves.
 const SHARED_FROM: usize = 6;
 /// One node gathers for this many consecutive indexes. Then the next one does, so that all nodes share the work.
-const TURN_INDEXES: u64 = 128;
+const GATHERED_INDEXES: u64 = 128;
 
 /// The pending waits of one node. `T` is the ticket used to notify a waiter.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl<T> Barrier<T> {
             next_number: 0,
             gatherers: Vec::new(),
             shared_from: SHARED_FROM,
-            turn_indexes: TURN_INDEXES,
+            turn_indexes: GATHERED_INDEXES,
             delegated: None,
             direct: 0,
         }

@@ -4867,7 +4867,7 @@ pub struct Envelope {
     pub may_wait: bool,
     /// The sender wants no response. Versions before 0.5.0 send one, which is ignored.
     #[prost(bool, tag = "6")]
-    pub is_notice: bool,
+    pub is_one_way: bool,
     #[prost(
         oneof = "envelope::Body",
         tags = "2, 3, 4, 7, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 40, 41, 42, 43, 60, 61, 50, 51, 52, 53, 54, 55, 56"

@@ -340,7 +340,7 @@ fn fill(queue: &Queue<'_>) -> (f64, BacklogLimit) {
 /// The limit that has made a queue drop messages. The queue may have shrunk since, so this is the most likely one.
 fn binding(queue: &Queue<'_>, budget: Option<BacklogLimit>) -> BacklogLimit {
     let (fill, own) = fill(queue);
-    // Another node may cut the queue before its notice arrives.
+    // Another node may cut the queue before its bulletin arrives.
     let is_unlimited = messages_max(queue).is_none() && own == BacklogLimit::Messages;
     let likely = if queue.is_on_disk {
         BacklogLimit::Disk

@@ -16,7 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::context::outlook::Notice;
+use crate::context::outlook::Bulletin;
 use crate::erased;
 use crate::queries::paging::fitting;
 use crate::queries::{self, Query};
@@ -49,14 +49,14 @@ pub(crate) async fn keep_watching(context: &Context) {
             return;
         };
         watcher = returned;
-        let notice = findings.notice.clone();
-        // The first empty notice withdraws the previous one.
-        let has_updates = [&notice, &outlook.own().notice].iter().any(|one| {
+        let bulletin = findings.bulletin.clone();
+        // The first empty bulletin withdraws the previous one.
+        let has_updates = [&bulletin, &outlook.own().bulletin].iter().any(|one| {
             !one.problems.is_empty() || one.pressure.is_some() || one.first_limit.is_some()
         });
         outlook.set_own(findings);
         if has_updates {
-            queries::ask_all_within(shared, &notice, ANSWER_MAX).await;
+            queries::ask_all_within(shared, &bulletin, ANSWER_MAX).await;
         }
         tokio::time::sleep((PAUSE_FACTOR * took).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
@@ -66,7 +66,7 @@ fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-impl Query for Notice {
+impl Query for Bulletin {
     const NAME: &'static str = "backlog_notice";
     type Answer = ();
 

@@ -17,7 +17,7 @@ use super::group::{Around, BURST_MAX, Group, Urgent, Wholes, keep_most_urgent};
 use super::growth::Growth;
 use super::lines::Lines;
 use super::words::{self, WARN_S};
-use crate::context::outlook::{Findings, Notice, Pressure};
+use crate::context::outlook::{Bulletin, Findings, Pressure};
 
 /// The most queues that the findings list.
 const URGENT_MAX: usize = 400;
@@ -76,8 +76,8 @@ impl Watcher {
         true
     }
 
-    /// Visits the queues of the groups that have changed. `heard` are the notices of the other nodes.
-    pub(super) fn look(&mut self, cluster: &Cluster, heard: &[Notice], now: Instant) -> Findings {
+    /// Visits the queues of the groups that have changed. `heard` are the bulletins of the other nodes.
+    pub(super) fn look(&mut self, cluster: &Cluster, heard: &[Bulletin], now: Instant) -> Findings {
         let all = cluster.queues().group_copies();
         self.groups
             .retain(|id, _| all.iter().any(|one| one.group == *id));
@@ -89,7 +89,9 @@ impl Watcher {
         let node = cluster.nodes().node_name();
         let pressure = self.observe_budget(cluster.queues().backlog_budget(), &node, now);
         let wholes = &Wholes::of(self.groups.values());
-        let others = heard.iter().filter_map(|notice| notice.pressure.as_ref());
+        let others = heard
+            .iter()
+            .filter_map(|bulletin| bulletin.pressure.as_ref());
         for copies in all {
             let holders = others
                 .clone()
@@ -145,7 +147,7 @@ impl Watcher {
                 .iter()
                 .map(|(id, group)| (*id, group.found.ages.clone()))
                 .collect(),
-            notice: Notice {
+            bulletin: Bulletin {
                 node,
                 problems: sentences(&details),
                 details,

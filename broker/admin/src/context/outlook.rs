@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::backlogs::ages::Ages;
 
-/// A notice counts for this long. Its node repeats it sooner.
+/// A bulletin counts for this long. Its node repeats it sooner.
 const NOTICE_LASTS: Duration = Duration::from_secs(25);
 
 #[derive(Default)]
 pub(crate) struct Outlook {
     own: Mutex<Arc<Findings>>,
-    /// The latest notice of each other node, by name.
-    heard: Mutex<BTreeMap<String, (Instant, Notice)>>,
+    /// The latest bulletin of each other node, by name.
+    heard: Mutex<BTreeMap<String, (Instant, Bulletin)>>,
 }
 
 /// The result of this node's latest look at the queues.
@@ -31,13 +31,13 @@ pub(crate) struct Findings {
     /// The drops of offline sessions and shared queues in those groups.
     pub(crate) unattended_dropped_per_s: f64,
     pub(crate) ages: Vec<(GroupId, Ages)>,
-    pub(crate) notice: Notice,
+    pub(crate) bulletin: Bulletin,
 }
 
 /// What a node tells all others while it has something to report. So the status of any node is complete without a request.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Notice {
+pub(crate) struct Bulletin {
     pub(crate) node: String,
     /// The sentences of `details`. A node of 0.5.0 sends and reads only these.
     pub(crate) problems: Vec<String>,
@@ -75,24 +75,30 @@ impl Outlook {
         *self.own.lock() = Arc::new(findings);
     }
 
-    pub(crate) fn hear(&self, notice: Notice) {
+    pub(crate) fn hear(&self, bulletin: Bulletin) {
         self.heard
             .lock()
-            .insert(notice.node.clone(), (Instant::now(), notice));
+            .insert(bulletin.node.clone(), (Instant::now(), bulletin));
     }
 
-    /// The current notices of the other nodes.
-    pub(crate) fn heard(&self) -> Vec<Notice> {
+    /// The current bulletins of the other nodes.
+    pub(crate) fn heard(&self) -> Vec<Bulletin> {
         let mut heard = self.heard.lock();
         heard.retain(|_, (at, _)| at.elapsed() < NOTICE_LASTS);
-        heard.values().map(|(_, notice)| notice.clone()).collect()
+        heard
+            .values()
+            .map(|(_, bulletin)| bulletin.clone())
+            .collect()
     }
 
     /// The limit that a backlog of the cluster reaches first.
     pub(crate) fn first_limit(&self) -> Option<FirstLimit> {
-        let notices = self.heard().into_iter().chain([self.own().notice.clone()]);
-        notices
-            .filter_map(|notice| notice.first_limit)
+        let bulletins = self
+            .heard()
+            .into_iter()
+            .chain([self.own().bulletin.clone()]);
+        bulletins
+            .filter_map(|bulletin| bulletin.first_limit)
             .min_by_key(|first| first.in_s)
     }
 
@@ -108,7 +114,7 @@ impl Outlook {
             outage_s: shared.cluster().queues().backlog_outage_s(),
             full_in_s: self
                 .own()
-                .notice
+                .bulletin
                 .pressure
                 .as_ref()
                 .and_then(|one| one.full_in_s),

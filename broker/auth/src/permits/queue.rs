@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use hashbrown::HashMap;
 
 /// How many past turns count for fairness: half a minute of work on one core.
-const REMEMBERED_TURNS: u64 = 1_000;
+const REMEMBERED_PERMITS: u64 = 1_000;
 
 /// A key by which turns are shared fairly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -102,7 +102,7 @@ impl<T> Queue<T> {
         self.turns += 1;
         self.last_turns
             .extend(one.keys.map(|key| (key, self.turns)));
-        let forgotten = self.turns.saturating_sub(REMEMBERED_TURNS);
+        let forgotten = self.turns.saturating_sub(REMEMBERED_PERMITS);
         self.last_turns.retain(|_, turn| *turn > forgotten);
         self.leave(number)
     }

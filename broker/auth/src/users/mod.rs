@@ -198,7 +198,7 @@ impl ClusterUsers {
             }
         };
         match auth
-            .verify_in_turn(name, from, remembered, verification)
+            .verify_with_permit(name, from, remembered, verification)
             .await
         {
             // The user may have changed meanwhile.

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Stream, number, due time and check: 3 + 5 + 6 + 2 bytes.
 pub const PAYLOAD_BYTES_MIN: u32 = 16;
 /// The unit of the due time. 48 bits of it last 325 days.
-const TICK_NS: u64 = 100;
+const UNIT_NS: u64 = 100;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Stamp {
@@ -18,7 +18,7 @@ pub struct Stamp {
 impl Stamp {
     /// Replaces `into` with a payload of `bytes` bytes.
     pub fn write(&self, into: &mut Vec<u8>, bytes: u32) {
-        let ticks = self.due.as_nanos() as u64 / TICK_NS;
+        let ticks = self.due.as_nanos() as u64 / UNIT_NS;
         let fields =
             u128::from(self.stream) << 88 | u128::from(self.number) << 48 | u128::from(ticks);
         let filler = filler(fields);
@@ -42,7 +42,7 @@ impl Stamp {
         is_intact.then_some(Self {
             stream: (fields >> 88) as u32,
             number: (fields >> 48) as u64 % (1 << 40),
-            due: Duration::from_nanos(fields as u64 % (1 << 48) * TICK_NS),
+            due: Duration::from_nanos(fields as u64 % (1 << 48) * UNIT_NS),
         })
     }
 }

@@ -231,7 +231,7 @@ section! {
         name: ListenerName = ListenerName::mqtt();
         /// The protocol: "mqtt", "mqtts" (over TLS), "ws" (over WebSocket), "wss" (both), "unix" or "mqtt-sn" (over UDP).
         protocol: Protocol = Protocol::Mqtt;
-        /// An address or name of this machine, and a port; port 0 selects a free port. For "unix", the path of the socket. Unset:
+        /// An address or name of this machine, and a port; port 0 selects a free port. For "unix", `unix:PATH`. Unset:
         /// 127.0.0.1 and the protocol's port (1883, 8883, 8083, 8084 or 1884). `0.0.0.0` means all IPv4 addresses. `[::]` means
         /// all IPv4 and IPv6 addresses, or only IPv6 if this node also binds the same port on an IPv4 address.
         bind: Bind = DEFAULT_BIND;

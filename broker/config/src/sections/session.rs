@@ -41,8 +41,8 @@ section! {
         /// possible, the largest count as full. Unset: whatever keeps the node below 7/8 of `limits.memory_high_water`.
         backlog_memory: Option<Size> = None, in 1_048_576..=1_099_511_627_776, reload Value;
         /// The maximum size of all queued messages on a node; those on disk count half. Beyond it, the largest queues count as
-        /// full, and their `overflow` applies. The volume needs five times this size.
-        /// Unset: about a fifth of the space that other files leave on the volume.
+        /// full, and their `overflow` applies. The volume needs five times this limit.
+        /// Unset: about a fifth of the space that other files leave on the volume, so queues on disk get two fifths.
         backlog_disk: Option<Size> = None, in 1_048_576..=1_125_899_906_842_624, reload Value;
         /// Whether QoS 0 messages are queued for an offline client.
         queue_qos0: bool = false;

@@ -2,6 +2,7 @@
 //! can be changed while the node runs.
 
 mod arrivals;
+mod consumer_trials;
 mod descriptors;
 mod flapping;
 mod live_queues;
@@ -9,14 +10,13 @@ mod memory;
 mod rate_limiter;
 mod send_buffers;
 mod shortage;
-mod worker_trials;
 
 pub use arrivals::Arrivals;
+pub use consumer_trials::{ConsumerTrials, TRIAL_MS};
 pub use descriptors::Descriptors;
 pub use memory::{retained_budget, watch_memory};
 pub use rate_limiter::RateLimiter;
 pub use send_buffers::{SendBuffers, UNSENT_BYTES};
-pub use worker_trials::{TRIAL_MS, WorkerTrials};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -141,7 +141,7 @@ pub struct Admission {
     pub arrivals: Arrivals,
     /// The file descriptors available to clients.
     pub descriptors: Descriptors,
-    pub worker_trials: Mutex<WorkerTrials>,
+    pub consumer_trials: Mutex<ConsumerTrials>,
     /// Tracks whether file descriptors ran short recently.
     pub shortage: Shortage,
     pub send_buffers: SendBuffers,
@@ -167,7 +167,7 @@ impl Admission {
             refused: Arc::default(),
             arrivals: Arrivals::default(),
             descriptors: Descriptors::default(),
-            worker_trials: Mutex::default(),
+            consumer_trials: Mutex::default(),
             shortage: Shortage::default(),
             send_buffers: SendBuffers::default(),
             surroundings: Mutex::new(memory::Surroundings::measure(config)),

@@ -207,7 +207,7 @@ impl Connection {
         }
         shared
             .admission
-            .worker_trials
+            .consumer_trials
             .lock()
             .handle_failure(&self.session.client, Instant::now());
         Err(End::SentAway(ReasonCode::ServerBusy))

@@ -102,7 +102,7 @@ pub struct Router {
     consumers: Mutex<Consumers>,
     fetched: share::FetchedBytes,
     pub buffer_grants: BufferGrants,
-    ticks: Mutex<share::Ticks>,
+    reviews: Mutex<share::Reviews>,
     queue: QueueLimits,
     /// The deduplication keys of messages that were delivered here and may be published again.
     keys: Mutex<OutboxKeys>,
@@ -160,7 +160,7 @@ impl Router {
             consumers: Mutex::default(),
             fetched: share::FetchedBytes::default(),
             buffer_grants: BufferGrants::default(),
-            ticks: Mutex::default(),
+            reviews: Mutex::default(),
             queue,
             keys: Mutex::default(),
             repeats: Repeats::default(),

@@ -185,7 +185,12 @@ impl Router {
     /// if no session group would take the message, because then it cannot pass them.
     pub fn flush_links(&self, message: &Outgoing) -> Option<BoxFuture<'static, ()>> {
         let matched = self.matched(&message.topic, &message.publisher);
-        matched.is_stored(QoS::AtLeastOnce).then_some(())?;
+        let is_stored = matched.is_stored(QoS::AtLeastOnce);
+        is_stored.then(|| self.flush_links_to(&matched, message))
+    }
+
+    /// Resolves when the matched nodes have the earlier messages of this publisher, or are gone.
+    pub fn flush_links_to(&self, matched: &Matched, message: &Outgoing) -> BoxFuture<'static, ()> {
         let (task, flushed) = oneshot::channel();
         let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
         let empty = marker_behind(message);
@@ -198,7 +203,7 @@ impl Router {
             self.push(*node, empty.clone(), Some(waiting(&completion)));
         }
         completion.done();
-        Some(flushed.map(drop).boxed())
+        flushed.map(drop).boxed()
     }
 
     /// Shows a message that this node routes to the traces and live views.

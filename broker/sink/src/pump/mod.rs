@@ -31,7 +31,7 @@ use crate::targets::{Failure, shortened};
 /// A claim covers this many batches, so that a busy lane does not wait for commits.
 const CLAIMED_BATCHES: u64 = 4;
 /// The longest wait for the attempts of other lanes.
-const TURN_WITHIN: Duration = Duration::from_secs(2);
+const OTHER_LANES_WITHIN: Duration = Duration::from_secs(2);
 /// Outcomes wait this long for the next claim, to share its commit.
 const SETTLE_WITHIN: Duration = Duration::from_millis(50);
 /// After a stop, a batch in flight has this long to finish. It would otherwise be sent twice.
@@ -413,7 +413,7 @@ impl<'a> Pump<'a> {
                 false => (Some(turns.read().await), None),
             }
         };
-        async { timeout(TURN_WITHIN, wait).await.unwrap_or_default() }
+        async { timeout(OTHER_LANES_WITHIN, wait).await.unwrap_or_default() }
     }
 
     /// Returns `None` after a disk error.

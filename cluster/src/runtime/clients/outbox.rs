@@ -55,12 +55,13 @@ pub fn publish_returned(
                 Order::Publish(key, message, limit) => {
                     let began = Instant::now();
                     let wanted = Box::new(move || began.elapsed() < limit);
-                    if let Some(one) = local.publish_outbox(*message, key, wanted).await {
-                        let one = after_arrival(one).await;
+                    if let Some(mut one) = local.publish_outbox(*message, key, wanted).await {
+                        let is_ahead = OptionFuture::from(one.is_ahead.take());
                         // A message that has left the outbox is not repeated, even if a later one fails.
                         let finished =
                             finish_message(Arc::clone(&incarnation), group, key.key, one);
                         incarnation.tasks.spawn(finished);
+                        is_ahead.await;
                         core.handle_routed(Instant::now())
                     } else {
                         core.handle_failed()
@@ -73,14 +74,6 @@ pub fn publish_returned(
         let _ = routed.send(result);
     });
     all_routed
-}
-
-/// Waits until a routed message has arrived, if later messages could pass it.
-async fn after_arrival(mut routed: AllEnqueued) -> AllEnqueued {
-    if routed.route_qos.is_some_and(OutboxFirst::awaits_arrival) {
-        routed.is_done = Box::pin(std::future::ready(routed.is_done.await));
-    }
-    routed
 }
 
 /// Commits that a message is enqueued, once it is. Without this commit it is published again, and nodes drop it as a duplicate.

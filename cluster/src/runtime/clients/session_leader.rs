@@ -20,7 +20,7 @@ use crate::runtime::incarnation::Incarnation;
 use crate::runtime::node::{Node, Replica};
 
 /// The time between the steps of unfinished work. Other timers may be as late as the slow tick.
-const TICK: Duration = Duration::from_millis(100);
+const STEP_EVERY: Duration = Duration::from_millis(100);
 
 /// Runs the duties for one group during one incarnation.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl GroupLeader {
         let mut duties = Duties::new(self.group, self.incarnation.me, settled_after_ms);
         let mut membership = self.node.meta.membership();
         let mut status = self.replica.group.watch();
-        let (mut tick, mut slow) = (tick::interval(TICK), tick::interval(tick::SLOW));
+        let (mut tick, mut slow) = (tick::interval(STEP_EVERY), tick::interval(tick::SLOW));
         let mut in_flight = InFlight::new();
         loop {
             let is_elected = self.is_elected(&status.borrow());

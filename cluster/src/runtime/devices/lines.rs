@@ -12,13 +12,13 @@ pub struct Lines(Arc<Mutex<Last>>);
 
 #[derive(Default)]
 struct Last {
-    /// The number of the last turn of each topic, and a channel that closes at its end.
-    turns: BTreeMap<String, (u64, oneshot::Receiver<()>)>,
+    /// The number of the last place of each topic, and a channel that closes at its end.
+    places: BTreeMap<String, (u64, oneshot::Receiver<()>)>,
     number: u64,
 }
 
 /// A place in a line. Drop it once the message is proposed for good.
-pub struct Turn {
+pub struct Place {
     last: Arc<Mutex<Last>>,
     topic: String,
     number: u64,
@@ -28,15 +28,15 @@ pub struct Turn {
 
 impl Lines {
     pub fn has(&self, topic: &str) -> bool {
-        self.0.lock().turns.contains_key(topic)
+        self.0.lock().places.contains_key(topic)
     }
 
-    pub fn join(&self, topic: &str) -> Turn {
+    pub fn join(&self, topic: &str) -> Place {
         let (mut last, (end, ended)) = (self.0.lock(), oneshot::channel());
         last.number += 1;
         let number = last.number;
-        let earlier = last.turns.insert(topic.to_owned(), (number, ended));
-        Turn {
+        let earlier = last.places.insert(topic.to_owned(), (number, ended));
+        Place {
             last: Arc::clone(&self.0),
             topic: topic.to_owned(),
             number,
@@ -46,8 +46,8 @@ impl Lines {
     }
 }
 
-impl Turn {
-    /// Waits until all earlier turns of the topic have ended.
+impl Place {
+    /// Waits until all earlier places of the topic have ended.
     pub async fn wait(&mut self) {
         if let Some(earlier) = self.earlier.take() {
             let _ = earlier.await;
@@ -55,15 +55,15 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Place {
     fn drop(&mut self) {
         let mut last = self.last.lock();
         if last
-            .turns
+            .places
             .get(&self.topic)
             .is_some_and(|(number, _)| *number == self.number)
         {
-            last.turns.remove(&self.topic);
+            last.places.remove(&self.topic);
         }
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_turn_waits_only_for_those_of_its_topic() {
+    async fn a_place_waits_only_for_those_of_its_topic() {
         let lines = Lines::default();
         let [first, mut second, mut other] = ["a", "a", "b"].map(|topic| lines.join(topic));
         other.wait().await;

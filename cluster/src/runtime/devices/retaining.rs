@@ -15,7 +15,7 @@ use flotte_proto::{DeviceRetain, Retain, RetainReply, RetainedUsage, TakenAsked}
 use futures::future::BoxFuture;
 use prost::Message;
 
-use super::lines::Turn;
+use super::lines::Place;
 use super::{moving, reading};
 use crate::local::Progress;
 use crate::runtime::clients::retained::{self, Outcome};
@@ -56,20 +56,20 @@ impl Retaining {
                 self.propose_to_group(owner.group)
             }
             _ => {
-                let (turn, tasks) = (lines.join(topic), self.incarnation.tasks.clone());
+                let (place, tasks) = (lines.join(topic), self.incarnation.tasks.clone());
                 // The meta group either stores it, or answers that the pattern is declared by now.
                 let attempt = is_proposed.then(|| self.clone().propose_to_meta());
-                detach(&tasks, self.propose_in_turn(turn, attempt))
+                detach(&tasks, self.propose_in_line(place, attempt))
             }
         }
     }
 
-    async fn propose_in_turn(
+    async fn propose_in_line(
         self,
-        mut turn: Turn,
+        mut place: Place,
         attempt: Option<BoxFuture<'static, Outcome>>,
     ) -> Outcome {
-        turn.wait().await;
+        place.wait().await;
         if let Some(attempt) = attempt {
             match attempt.await {
                 // This node has applied the pattern by now.
@@ -83,7 +83,7 @@ impl Retaining {
             .ok_or(Refused::NotServing)?;
         self.bring_large_leftover(group).await?;
         let proposed = self.propose_to_group(group);
-        drop(turn);
+        drop(place);
         proposed.await
     }
 

@@ -36,7 +36,7 @@ struct Outage {
 
 /// The log line that a check produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Notice {
+enum Line {
     /// An outage has started. Holds the number of outages since the last line, including this one.
     Lost(u64),
     /// The outage has ended after this duration.
@@ -59,7 +59,7 @@ struct Core {
 
 impl Core {
     /// Records that `need` is missing. May be called at every check.
-    fn handle_missing(&mut self, need: Need, now: Instant) -> Option<Notice> {
+    fn handle_missing(&mut self, need: Need, now: Instant) -> Option<Line> {
         if self.missing.contains_key(&need) {
             return None;
         }
@@ -69,32 +69,32 @@ impl Core {
             logged: times.is_some(),
         };
         self.missing.insert(need, outage);
-        times.map(Notice::Lost)
+        times.map(Line::Lost)
     }
 
     /// Records a short lease loss between two checks. It has its own rate limit, so that it cannot hide longer outages.
-    fn handle_moment(&mut self, now: Instant) -> Option<Notice> {
+    fn handle_moment(&mut self, now: Instant) -> Option<Line> {
         let times = self.limit.handle(Need::LeaseAtOnce, now);
-        times.map(Notice::WasLost)
+        times.map(Line::WasLost)
     }
 
     /// Records that `need` is available.
-    fn handle_there(&mut self, need: Need, now: Instant) -> Option<Notice> {
+    fn handle_there(&mut self, need: Need, now: Instant) -> Option<Line> {
         let outage = self.missing.remove(&need)?;
         outage
             .logged
-            .then(|| Notice::Back(now.saturating_duration_since(outage.since)))
+            .then(|| Line::Back(now.saturating_duration_since(outage.since)))
     }
 
     /// Returns a line that the rate limit suppressed earlier and allows now.
-    fn poll(&mut self, now: Instant) -> Option<(Need, Notice)> {
+    fn poll(&mut self, now: Instant) -> Option<(Need, Line)> {
         let (need, times) = self.limit.poll(now)?;
         let line = match self.missing.get_mut(&need) {
             Some(outage) => {
                 outage.logged = true;
-                Notice::Lost(times)
+                Line::Lost(times)
             }
-            None => Notice::WasLost(times),
+            None => Line::WasLost(times),
         };
         Some((need, line))
     }
@@ -141,17 +141,17 @@ impl Outages {
         }
     }
 
-    fn log_lease(&self, line: Notice) {
+    fn log_lease(&self, line: Line) {
         match line {
-            Notice::Lost(times) => {
+            Line::Lost(times) => {
                 let why = self.reporter.why_unleased();
                 warn!(
                     times,
                     why, "lost the lease to serve: not reading from clients"
                 );
             }
-            Notice::Back(after) => info!(?after, "has the lease to serve again"),
-            Notice::WasLost(times) => info!(times, "was without the lease to serve for a moment"),
+            Line::Back(after) => info!(?after, "has the lease to serve again"),
+            Line::WasLost(times) => info!(times, "was without the lease to serve for a moment"),
         }
     }
 
@@ -191,7 +191,7 @@ impl Outages {
         for need in known {
             let Need::Quorum(group) = need else { continue };
             if !lacking.contains(&group)
-                && let Some(Notice::Back(lasted)) = core.handle_there(need, now)
+                && let Some(Line::Back(lasted)) = core.handle_there(need, now)
             {
                 back.push(group);
                 after = after.max(lasted);
@@ -199,7 +199,7 @@ impl Outages {
         }
         while let Some((need, line)) = core.poll(now) {
             match (need, line) {
-                (Need::Quorum(group), Notice::Lost(_)) => begin.push(group),
+                (Need::Quorum(group), Line::Lost(_)) => begin.push(group),
                 other => others.push(other),
             }
         }
@@ -213,7 +213,7 @@ impl Outages {
         for (need, line) in others {
             match (need, line) {
                 (Need::Lease | Need::LeaseAtOnce, line) => self.log_lease(line),
-                (Need::Quorum(group), Notice::WasLost(times)) => {
+                (Need::Quorum(group), Line::WasLost(times)) => {
                     warn!(
                         times,
                         "lost the quorum of {} for moments",
@@ -239,10 +239,10 @@ mod tests {
         let (mut core, begin) = (Core::default(), Instant::now());
         let lost = |core: &mut Core, after| core.handle_missing(Need::Lease, begin + after);
         assert_eq!(core.handle_there(Need::Lease, begin), None);
-        assert_eq!(lost(&mut core, Duration::ZERO), Some(Notice::Lost(1)));
+        assert_eq!(lost(&mut core, Duration::ZERO), Some(Line::Lost(1)));
         assert_eq!(lost(&mut core, SECOND), None);
         let back = core.handle_there(Need::Lease, begin + 3 * SECOND);
-        assert_eq!(back, Some(Notice::Back(3 * SECOND)));
+        assert_eq!(back, Some(Line::Back(3 * SECOND)));
         assert_eq!(core.handle_there(Need::Lease, begin + 4 * SECOND), None);
     }
 
@@ -257,21 +257,21 @@ mod tests {
                 _ => core.handle_there(Need::Lease, now),
             });
         }
-        assert_eq!(lines, [Notice::Lost(1), Notice::Back(SECOND)]);
+        assert_eq!(lines, [Line::Lost(1), Line::Back(SECOND)]);
         let now = begin + LOG_EVERY;
-        assert_eq!(core.poll(now), Some((Need::Lease, Notice::WasLost(29))));
+        assert_eq!(core.poll(now), Some((Need::Lease, Line::WasLost(29))));
         for second in [1, 3] {
             core.handle_there(Need::Lease, now + second * SECOND);
             core.handle_missing(Need::Lease, now + (second + 1) * SECOND);
         }
         assert_eq!(
             core.poll(now + LOG_EVERY),
-            Some((Need::Lease, Notice::Lost(2)))
+            Some((Need::Lease, Line::Lost(2)))
         );
         let back = core.handle_there(Need::Lease, now + LOG_EVERY);
         assert_eq!(
             back,
-            Some(Notice::Back(LOG_EVERY - 4 * SECOND)),
+            Some(Line::Back(LOG_EVERY - 4 * SECOND)),
             "its begin is logged"
         );
     }
@@ -279,10 +279,10 @@ mod tests {
     #[test]
     fn a_moment_without_the_lease_does_not_hide_an_outage() {
         let (mut core, now) = (Core::default(), Instant::now());
-        assert_eq!(core.handle_moment(now), Some(Notice::WasLost(1)));
+        assert_eq!(core.handle_moment(now), Some(Line::WasLost(1)));
         assert_eq!(core.handle_moment(now), None);
         let lost = core.handle_missing(Need::Lease, now);
-        assert_eq!(lost, Some(Notice::Lost(1)));
+        assert_eq!(lost, Some(Line::Lost(1)));
     }
 
     #[test]
@@ -290,7 +290,7 @@ mod tests {
         let (mut core, now) = (Core::default(), Instant::now());
         for group in [1, 2] {
             let need = Need::Quorum(GroupId(group));
-            assert_eq!(core.handle_missing(need, now), Some(Notice::Lost(1)));
+            assert_eq!(core.handle_missing(need, now), Some(Line::Lost(1)));
         }
     }
 }

@@ -26,7 +26,7 @@ struct Poller {
     /// Notifications that the node has not received yet.
     updates: Updates,
     /// Counts the node's polls. Only the latest poll gets the notifications.
-    turn: u64,
+    number: u64,
     wake: Arc<Notify>,
 }
 
@@ -99,26 +99,26 @@ impl RemotePolls {
     /// Waits for notifications for `node`. The result is empty if a newer poll of the node replaces this poll. `begins` means
     /// that the node may have missed notifications.
     pub async fn updates(&self, node: NodeId, begins: bool) -> Updates {
-        let (turn, wake) = {
+        let (number, wake) = {
             let mut nodes = self.nodes.lock();
             self.is_asked.store(true, Ordering::Release);
             let poller = nodes.entry(node).or_insert_with(|| Poller {
                 updates: Updates::all(),
-                turn: 0,
+                number: 0,
                 wake: Arc::default(),
             });
             if begins {
                 poller.updates = Updates::all();
             }
-            poller.turn += 1;
+            poller.number += 1;
             poller.wake.notify_waiters();
-            (poller.turn, Arc::clone(&poller.wake))
+            (poller.number, Arc::clone(&poller.wake))
         };
         loop {
             // Register before the check, so that no notification is missed in between.
             let woken = wake.notified();
             if let Some(poller) = self.nodes.lock().get_mut(&node) {
-                if poller.turn != turn {
+                if poller.number != number {
                     return Updates::default();
                 }
                 if !poller.updates.is_empty() {

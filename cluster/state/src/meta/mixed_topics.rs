@@ -8,8 +8,10 @@ use super::Retained;
 use crate::client_topics::ClientTopics;
 use crate::outbox_keys::OutboxKeys;
 
-/// This bit in the group id of a key records that its will was ordered.
-const ORDERED_KEYS: u32 = 1 << 28;
+/// With this bit in its group id, a key records the way of a will, in the place of a log index.
+const WAY_KEYS: u32 = 1 << 28;
+const DIRECT: u64 = 1;
+const ORDERED: u64 = 2;
 
 type Pairs = ClientTopics<4_096>;
 
@@ -47,26 +49,23 @@ impl MixedTopics {
     }
 
     /// Returns whether a message with a key is ordered. The repeat of a QoS 0 will must take the way of its first attempt, because
-    /// only the destinations on that way know its key. Returns `None` if that will is finished, so that its way is forgotten. Call it
-    /// before the key is added to `keys`.
+    /// only the destinations on that way know its key. Returns `None` if that will is finished, so that its way is forgotten.
     pub fn keep_way(
         keys: &mut OutboxKeys,
         key: &OutboxKey,
         message: &RetainedMessage,
     ) -> Option<bool> {
-        let ordered = OutboxKey {
-            group: key.group | ORDERED_KEYS,
+        if message.qos > 0 {
+            return Some(message.ordered);
+        }
+        (!keys.is_finished(key)).then_some(())?;
+        let way = OutboxKey {
+            group: key.group | WAY_KEYS,
             ..*key
         };
-        if message.qos > 0 {
-            Some(message.ordered)
-        } else if keys.is_finished(key) {
-            None
-        } else if keys.contains(key) {
-            Some(keys.index_of(&ordered).is_some())
-        } else {
-            Some(message.ordered && keys.insert_at(&ordered, 1))
-        }
+        // Only the first attempt sets it.
+        keys.insert_at(&way, if message.ordered { ORDERED } else { DIRECT });
+        Some(keys.index_of(&way) == Some(ORDERED))
     }
 
     /// Tells whether a message must be ordered if its topic has no message of its client.

@@ -105,9 +105,10 @@ impl OutboxFirst {
         self.ask(Duration::ZERO, now)
     }
 
-    /// Tells whether a message on the way of this QoS must have arrived before [`OutboxFirst::handle_routed`]. A QoS 0 will takes only
-    /// the links, and a later message could pass it through the queue of a durable subscriber (P5).
-    pub fn awaits_arrival(route_qos: QoS) -> bool {
+    /// Tells whether a message on the way of this QoS must have crossed the links before [`OutboxFirst::handle_routed`]. A later message
+    /// could pass a QoS 0 will through the queue of a durable subscriber (P5). The wait ends if a node goes Down. It does not include
+    /// session groups, because a lost group would block the client.
+    pub fn awaits_links(route_qos: QoS) -> bool {
         route_qos == QoS::AtMostOnce
     }
 

@@ -2,8 +2,8 @@
 //! offline, fires timers, publishes the outbox, notifies previous homes of ended sessions, and maintains the routes to the group. The
 //! work restarts after each election and needs no memory of earlier events.
 
-mod end_notices;
 mod expiry;
+mod home_kicks;
 pub mod lanes;
 mod outbox;
 pub mod presence;
@@ -15,13 +15,13 @@ mod tests;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use end_notices::{EndNotices, homes_gone};
 use expiry::ExpirySweep;
 use flotte_cluster_state::group::{Applied, Ended, GroupState, OrphanSearch, OutboxEntry};
 use flotte_cluster_state::meta::{DeviceGroups, Routes};
 use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_proto::session_command::Command;
 use flotte_proto::{OutboxKey, SetGroupRoute};
+use home_kicks::{HomeKicks, homes_gone};
 use outbox::OutboxPublisher;
 use routes::RouteSync;
 
@@ -92,7 +92,7 @@ pub struct Duties {
     /// Ended sessions that this node still holds.
     own: Vec<Ended>,
     publishing: OutboxPublisher,
-    notices: EndNotices,
+    home_kicks: HomeKicks,
     routing: RouteSync,
     sweeping: ExpirySweep,
 }
@@ -109,7 +109,7 @@ impl Duties {
             proposes: false,
             own: Vec::new(),
             publishing: OutboxPublisher::default(),
-            notices: EndNotices::default(),
+            home_kicks: HomeKicks::default(),
             routing: RouteSync::new(group),
             sweeping: ExpirySweep::default(),
         }
@@ -150,7 +150,7 @@ impl Duties {
             Done::Proposed => self.proposes = false,
             Done::Sent(key) => self.publishing.handle_sent(key),
             Done::Published(key) => self.publishing.handle_published(key),
-            Done::Notified(ended) => self.notices.handle_notified(ended),
+            Done::Notified(ended) => self.home_kicks.handle_notified(ended),
             Done::Routed => self.routing.handle_routed(),
         }
     }
@@ -187,7 +187,7 @@ impl Duties {
         if !self.leads {
             return Vec::new();
         }
-        let due = self.notices.poll(state.pending_kicks(), now_ms);
+        let due = self.home_kicks.poll(state.pending_kicks(), now_ms);
         let mut orders: Vec<Order> = due.into_iter().map(Order::Notify).collect();
         let set = self.routing.poll(state, routes, now_ms);
         orders.extend((!set.is_empty()).then_some(Order::Route(set)));
@@ -199,7 +199,7 @@ impl Duties {
         let is_settled = view.up_ms >= self.settled_after_ms;
         let open_ms = if is_settled { view.open_ms } else { 0 };
         let mut commands = state.due(view.now_ms, open_ms, ROUND_MAX);
-        commands.extend(self.notices.take_notified(state.pending_kicks()));
+        commands.extend(self.home_kicks.take_notified(state.pending_kicks()));
         let expired = self.sweeping.poll(state.sessions(), view.now_ms);
         // Any entry removes the retained messages that have expired.
         let end = state

@@ -169,7 +169,7 @@ impl queries::Query for Examine {
         judgements.extend(replicas::agreement(&status));
         judgements.extend(certificates(&context));
         judgements.extend(limits(&context, &status));
-        for problem in &vitals.outlook.own().notice.problems {
+        for problem in &vitals.outlook.own().bulletin.problems {
             let advice = "`flotte ctl top --sort backlog` lists the longest queues";
             judgements.push(Judgement::warn("backlogs", problem.clone(), advice));
         }

@@ -17,8 +17,8 @@ pub(crate) async fn status(State(context): State<Context>) -> Json<flotte_api::s
     let status = context.shared.cluster().status();
     let mut problems = troubles::all(&context, &status);
     let outlook = &context.vitals.outlook;
-    for notice in outlook.heard() {
-        for problem in ProblemDetail::received(&notice.details, &notice.problems) {
+    for bulletin in outlook.heard() {
+        for problem in ProblemDetail::received(&bulletin.details, &bulletin.problems) {
             // The leader of each lane reports the same queue.
             if !problems.iter().any(|known| known.is_same(&problem)) {
                 problems.push(problem);

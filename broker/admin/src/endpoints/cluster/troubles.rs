@@ -58,7 +58,7 @@ pub(crate) fn all(context: &Context, status: &Status) -> Vec<ProblemDetail> {
     problems.extend(of_operation(context, status));
     problems.extend(access::ignored_users(&context.shared));
     let mut problems = details(problems);
-    problems.extend_from_slice(&context.vitals.outlook.own().notice.details);
+    problems.extend_from_slice(&context.vitals.outlook.own().bulletin.details);
     for heard in context.vitals.lasting.heard() {
         if !problems.iter().any(|known| known.is_same(&heard)) {
             problems.push(heard);

@@ -114,7 +114,7 @@ pub(crate) fn backlogs(context: &Context) {
     let findings = context.vitals.outlook.own();
     let of_queues = findings.urgent.iter().filter_map(|one| one.full_in_s);
     let of_budget = findings
-        .notice
+        .bulletin
         .pressure
         .as_ref()
         .and_then(|one| one.full_in_s);

@@ -15,7 +15,7 @@ use crate::queries::{self, Query};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// One second.
-const TICKS_BETWEEN: u32 = 4;
+const SLOW_TICKS_BETWEEN: u32 = 4;
 
 /// Asks a node to send lanes for the next seconds.
 #[derive(Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl Query for StandIn {
 pub async fn find_stand_ins(context: Context) {
     let mut tick = tick::interval(tick::SLOW);
     loop {
-        for _ in 0..TICKS_BETWEEN {
+        for _ in 0..SLOW_TICKS_BETWEEN {
             tick.tick().await;
         }
         let sinks = context.shared.cluster().sinks().all();

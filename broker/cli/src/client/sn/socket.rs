@@ -11,7 +11,7 @@ use tokio::time::timeout;
 /// Less than `pub` and `sub` wait for a connection, so that the user gets the better explanation.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(8);
 /// How often a handshake looks whether it must repeat its flight.
-const TICK: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) struct GatewaySocket {
     pub(super) gateway: SocketAddr,
@@ -76,7 +76,7 @@ impl GatewaySocket {
             let stepped = dtls.handle_time(Instant::now(), &mut self.output);
             stepped.map_err(io::Error::other)?;
             self.flush().await?;
-            timeout(TICK, self.read()).await.unwrap_or(Ok(()))?;
+            timeout(CHECK_EVERY, self.read()).await.unwrap_or(Ok(()))?;
         }
         Ok(())
     }

@@ -296,7 +296,7 @@ pub(super) fn gets_trial(shared: &Shared, client: &ClientId) -> bool {
     let admission = &shared.admission;
     let has_turn = !admission.is_short_of_memory()
         && admission
-            .worker_trials
+            .consumer_trials
             .lock()
             .handle_connect(client, Instant::now());
     has_turn && shared.cluster().shares().may_have_jobs()

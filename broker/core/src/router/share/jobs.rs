@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotte_auth::acl::Rules;
-use flotte_cluster::handle::intake::{Intake, Job, LaneTerms, Report, Turns, Way, Window};
+use flotte_cluster::handle::intake::{Allowance, Intake, Job, LaneTerms, Report, Way, Window};
 use flotte_cluster::handle::{JoinRights, QueuedCopy};
 use flotte_cluster::id::GroupId;
 use flotte_cluster::level::FeatureLevel;
@@ -33,7 +33,7 @@ pub(super) type LaneKey = (usize, GroupId);
 pub(crate) struct Jobs {
     pub(super) intake: Intake<LaneKey, Assigned>,
     pub(super) members: Vec<Member>,
-    turns: Turns,
+    allowance: Allowance,
     /// The jobs that have moved into the session. The replica that this node reads may not show them yet.
     unseen: VecDeque<Assigned>,
     /// The moved jobs that the session shows. With `least-inflight`, they count in their lanes until the client has completed them.
@@ -47,7 +47,7 @@ pub(crate) struct Jobs {
     moving: VecDeque<(LaneKey, QueuedCopy)>,
     /// For each moved job that may be unsent, the end of the session's queue when it showed, and its copy from `moving`.
     moved_ends: VecDeque<(u64, Option<QueuedCopy>)>,
-    pub(super) is_ticking: bool,
+    pub(super) is_under_review: bool,
     /// The jobs of the client at the last look, and whether it has completed one since the lanes last heard of that.
     pub(super) open: usize,
     pub(super) has_worked: bool,
@@ -233,15 +233,15 @@ impl Router {
         loop {
             let mut window = jobs.window(session, output);
             window.free *= usize::from(!is_behind);
-            if let Some(turns) = jobs
-                .turns(session, output, now)
-                .filter(|turns| turns.free > window.free)
+            if let Some(allowance) = jobs
+                .allowance(session, output, now)
+                .filter(|allowance| allowance.free > window.free)
             {
-                window = turns;
+                window = allowance;
             }
             jobs.has_worked |= window.jobs < std::mem::replace(&mut jobs.open, window.jobs);
             if let Some((key, Job { copy, .. })) = jobs.intake.poll_job(window, now) {
-                jobs.turns.handle_take();
+                jobs.allowance.handle_take();
                 let is_ordered = copy
                     .copy
                     .message
@@ -309,7 +309,7 @@ impl Router {
                     .has_reserved(|(member, _)| member == address(consumer), now)
             });
         }
-        self.keep_ticking(session, jobs);
+        self.keep_reviewing(session, jobs);
     }
 
     /// The feature level may rise while a client is connected. The first report then gives a lane its credit, and a new join
@@ -375,7 +375,7 @@ impl Jobs {
     }
 
     /// The window of a client that is behind on its own messages.
-    fn turns(&mut self, session: &Session, output: &Output, now_ms: u64) -> Option<Window> {
+    fn allowance(&mut self, session: &Session, output: &Output, now_ms: u64) -> Option<Window> {
         while self
             .moved_ends
             .pop_front_if(|(end, _)| *end <= output.stored_sent_end())
@@ -388,13 +388,13 @@ impl Jobs {
                 && shares.any(|share| share.filter.matches(&copy.message.topic))
         };
         let Some(progress) = output.own_progress(is_moved) else {
-            self.turns = Turns::default();
+            self.allowance = Allowance::default();
             return None;
         };
         let unsent = output.job_place() + self.moved_ends.len();
         let jobs = unsent + output.secondary_inflight();
         let free = self
-            .turns
+            .allowance
             .poll(progress, unsent, now_ms)
             .min(usize::from(output.window()?).saturating_sub(jobs));
         // A job must not pass an ordered one in the session. Those of earlier connections may be such.

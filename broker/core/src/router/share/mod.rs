@@ -27,13 +27,13 @@ mod membership;
 pub(super) mod node_choice;
 mod pick;
 pub(super) mod queue;
+mod reviews;
 mod rights;
 mod stall;
-mod ticks;
 
 pub(super) use fetched_bytes::FetchedBytes;
 pub(super) use lanes::LaneChoice;
-pub(super) use ticks::Ticks;
+pub(super) use reviews::Reviews;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

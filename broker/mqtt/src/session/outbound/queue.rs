@@ -65,7 +65,7 @@ impl Fifos {
         }
     }
 
-    /// The place for a job of a shared queue. It passes the client's own copies, because no other worker can take it any more. It
+    /// The place for a job of a shared queue. It passes the client's own copies, because no other consumer can take it any more. It
     /// passes no replay of a stored session, which counts its progress in `Secondary` copies.
     fn job_place(&self) -> usize {
         if self.is_stored {

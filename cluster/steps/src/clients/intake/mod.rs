@@ -2,29 +2,29 @@
 //! **A job belongs to a consumer only when it can be sent at once.**
 //!
 //! 1. The node takes jobs only into the connection's *capacity*, in the order of their arrival.
-//! 2. If a job has waited for `TICK_MS`, all untaken jobs of its lane go back, and the lane's *credit* becomes 0.
-//! 3. A take uses one credit. Each place that becomes free gives one credit to the lane that has the least. Every `TICK_MS`, the
+//! 2. If a job has waited for `REVIEW_MS`, all untaken jobs of its lane go back, and the lane's *credit* becomes 0.
+//! 3. A take uses one credit. Each place that becomes free gives one credit to the lane that has the least. Every `REVIEW_MS`, the
 //!    credit of all lanes is raised to the unused capacity.
 //! 4. At QoS 2, a take is committed before the job is sent. Until then it *reserves* its place.
 //! 5. If the member's rights change, all untaken jobs go back. A lane gets credit again when it knows the new rights.
 
+mod allowance;
 mod lane;
 mod limit;
 #[cfg(test)]
 mod tests;
-mod turns;
 
+pub use allowance::Allowance;
 use lane::Lane;
 pub use lane::{Job, LaneTerms, Report, Way};
 use limit::JobLimit;
-pub use turns::Turns;
 
 /// How long a job waits at a busy connection before it goes back to its lane.
-pub const TICK_MS: u64 = 25;
+pub const REVIEW_MS: u64 = 25;
 /// A connection counts as hanging if it takes no job for this long. So does a lane that confirms no reservation for this long.
 const HANG_MS: u64 = 5_000;
 
-/// How long a job waits at a busy connection while lanes have no credit. It is longer than `TICK_MS`, because without credit a
+/// How long a job waits at a busy connection while lanes have no credit. It is longer than `REVIEW_MS`, because without credit a
 /// returned job is assigned again at once, even if all members are busy.
 const DEFER_MS: u64 = 250;
 
@@ -49,11 +49,11 @@ pub struct Intake<K, C> {
     limit: JobLimit,
     arrivals: u64,
     /// The round-robin position: the lane at which the search for the least credit begins.
-    turn: usize,
+    cursor: usize,
     /// The free places of the connection at the last `look`. `capacity` is `free` minus the reserved places.
     free: usize,
     capacity: usize,
-    /// The least capacity since the last `handle_tick`.
+    /// The least capacity since the last `handle_review`.
     capacity_min: usize,
     /// The jobs that the client had not completed at the last `look`, plus the reserved ones.
     jobs: usize,
@@ -67,7 +67,7 @@ impl<K, C> Default for Intake<K, C> {
             has_credit: false,
             limit: JobLimit::default(),
             arrivals: 0,
-            turn: 0,
+            cursor: 0,
             free: 0,
             capacity: 0,
             capacity_min: 0,
@@ -140,7 +140,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
             .any(|lane| lane.key == key && lane.knows_rights())
     }
 
-    pub fn needs_tick(&self) -> bool {
+    pub fn needs_review(&self) -> bool {
         let lacks_credit = |lane: &Lane<K, C>| lane.would_rise_to(self.capacity.max(1));
         self.lanes.iter().any(|lane| {
             lane.waiting() > 0
@@ -150,7 +150,7 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         })
     }
 
-    pub fn handle_tick(&mut self, now_ms: u64) {
+    pub fn handle_review(&mut self, now_ms: u64) {
         // A busy connection has a few free places while its next jobs are on their way. So its unused capacity is the least since
         // the last call, not the current one.
         let unused = if self.capacity >= self.jobs {
@@ -198,16 +198,16 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         self.has_credit.then_some(())?;
         let waiting: usize = self.lanes.iter().map(Lane::waiting).sum();
         let idle_ms = now_ms.saturating_sub(self.taken_ms);
-        let is_stuck = self.free == 0 && idle_ms >= TICK_MS;
+        let is_stuck = self.free == 0 && idle_ms >= REVIEW_MS;
         self.lanes.iter_mut().find_map(|lane| {
             let is_due = match lane.waited_ms(now_ms) {
                 None => lane.terms.is_paused && lane.credit() > 0 && idle_ms >= HANG_MS,
-                Some(waited_ms) if lane.hangs(now_ms) => waited_ms >= TICK_MS,
+                Some(waited_ms) if lane.hangs(now_ms) => waited_ms >= REVIEW_MS,
                 // The jobs fit, so they stay. Compare with `free`, not `capacity`: a job that has just moved into the session
                 // counts twice in `capacity` for a moment.
                 Some(_) if waiting <= self.free => false,
                 Some(_) if lane.terms.is_bound || lane.terms.is_alone => idle_ms >= HANG_MS,
-                Some(waited_ms) => waited_ms >= TICK_MS || is_stuck,
+                Some(waited_ms) => waited_ms >= REVIEW_MS || is_stuck,
             };
             if is_due || lane.is_outdated {
                 lane.give_back();
@@ -245,14 +245,14 @@ impl<K: Copy + PartialEq, C> Intake<K, C> {
         }
         let count = self.lanes.len();
         for _ in 0..freed {
-            let in_turn = (0..count).map(|step| (self.turn + step) % count);
-            let lacking = in_turn.filter(|at| self.lanes[*at].would_rise_to(usize::MAX));
+            let from_cursor = (0..count).map(|step| (self.cursor + step) % count);
+            let lacking = from_cursor.filter(|at| self.lanes[*at].would_rise_to(usize::MAX));
             let Some(at) = lacking.min_by_key(|at| self.lanes[*at].credit()) else {
                 return;
             };
             let lane = &mut self.lanes[at];
             lane.raise_to(lane.credit() as usize + 1);
-            self.turn = at + 1;
+            self.cursor = at + 1;
         }
     }
 

@@ -72,9 +72,9 @@ impl Bench {
         }))
     }
 
-    fn tick_after(&mut self, ms: u64) {
+    fn review_after(&mut self, ms: u64) {
         self.now_ms += ms;
-        self.intake.handle_tick(self.now_ms);
+        self.intake.handle_review(self.now_ms);
     }
 }
 
@@ -87,7 +87,7 @@ fn jobs_go_back_after_a_tick_and_credit_returns_with_the_capacity() {
         (bench.sent(), bench.reports()),
         (vec![(1, 0), (0, 0)], vec![])
     );
-    bench.tick_after(TICK_MS);
+    bench.review_after(REVIEW_MS);
     assert_eq!(bench.reports(), [(0, 0, true)]);
     bench.assign(1, Way::Direct, 1..2);
     assert_eq!(bench.reports(), [(1, 0, true)], "at once");
@@ -96,9 +96,9 @@ fn jobs_go_back_after_a_tick_and_credit_returns_with_the_capacity() {
         (bench.sent(), bench.reports()),
         (vec![], vec![(0, 1, false), (1, 1, false)])
     );
-    bench.tick_after(TICK_MS);
+    bench.review_after(REVIEW_MS);
     assert_eq!(bench.reports(), [(0, 2, false), (1, 2, false)]);
-    assert!(!bench.intake.needs_tick());
+    assert!(!bench.intake.needs_review());
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn a_job_that_nobody_else_would_get_goes_back_only_if_the_client_hangs() {
         );
         (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..1));
         bench.sent();
-        bench.tick_after(HANG_MS - 1);
+        bench.review_after(HANG_MS - 1);
         assert_eq!(bench.reports(), []);
-        bench.tick_after(1);
+        bench.review_after(1);
         assert_eq!(bench.reports(), [(1, 0, true)]);
     }
 }
@@ -151,7 +151,7 @@ fn a_silent_lane_frees_its_reservations_for_the_others() {
     let mut bench = Bench::new(1, LaneTerms::default());
     (0..2).for_each(|lane| bench.assign(lane, Way::Moved, 0..2));
     assert_eq!(bench.sent(), [(0, 0)]);
-    bench.tick_after(HANG_MS);
+    bench.review_after(HANG_MS);
     assert_eq!(bench.sent(), [(1, 0)]);
 }
 
@@ -190,7 +190,7 @@ fn all_lanes_share_one_window_unless_the_client_waits_for_a_larger_batch() {
         );
         (0..2).for_each(|lane| bench.assign(lane, Way::Direct, 0..256));
         assert_eq!(bench.sent().len(), 256);
-        bench.tick_after(HANG_MS);
+        bench.review_after(HANG_MS);
         assert_eq!(bench.sent().len(), more);
     }
 }
@@ -206,7 +206,7 @@ fn a_lane_whose_moves_do_not_arrive_gives_back_its_other_jobs() {
     );
     bench.assign(0, Way::Moved, 0..2);
     bench.sent();
-    bench.tick_after(HANG_MS);
+    bench.review_after(HANG_MS);
     assert_eq!(bench.reports(), [(0, 0, true)]);
 }
 
@@ -217,7 +217,7 @@ fn without_credit_a_busy_connection_defers_single_jobs() {
     (0..2).for_each(|lane| bench.assign(lane, Way::Committed, 0..1));
     assert_eq!(bench.sent(), [(0, 0)]);
     assert!(bench.intake.poll_deferred(bench.now_ms).is_none());
-    bench.tick_after(DEFER_MS);
+    bench.review_after(DEFER_MS);
     assert!(bench.reports().is_empty() && bench.intake.poll_deferred(bench.now_ms).is_some());
 }
 
@@ -249,12 +249,12 @@ fn after_new_rights_no_job_is_taken_until_the_lane_knows_them() {
         (bench.sent(), bench.reports()),
         (vec![], vec![(0, 0, true)])
     );
-    bench.tick_after(TICK_MS);
+    bench.review_after(REVIEW_MS);
     assert_eq!(bench.reports(), []);
     assert!(!bench.intake.knows_rights(0));
 
     bench.intake.handle_lane(0, terms(1, false), 0);
-    bench.tick_after(TICK_MS);
+    bench.review_after(REVIEW_MS);
     assert_eq!(bench.reports(), [(0, u32::MAX, false)]);
 
     // The rights change once more during a give-back.

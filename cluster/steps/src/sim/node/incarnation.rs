@@ -288,7 +288,7 @@ impl Process {
             ("indexes", self.applied_waits.len()),
             ("frames", incarnation.links.held.len()),
             (
-                "notices to previous homes",
+                "kicks to previous homes",
                 groups
                     .map(|state| state.pending_kicks().iter().count())
                     .sum(),

@@ -565,7 +565,7 @@ impl Returned {
                         return self.run(world, order);
                     };
                     let may_follow = move |_: &World| {
-                        !OutboxFirst::awaits_arrival(qos) || replies.link.get().is_some()
+                        !OutboxFirst::awaits_links(qos) || replies.link.get().is_some()
                     };
                     world.wait(FOREVER_MS, may_follow, move |world, _| {
                         let order = self.core.handle_routed(world.instant());

@@ -45,7 +45,7 @@ impl Share {
                 sequence.and_then(|one| Some((one, self.chosen(one)?)))
             };
             let Some((sequence, at)) = next else { return };
-            self.turn = at + 1;
+            self.cursor = at + 1;
             if self.strategy == ShareStrategy::WaitSticky {
                 self.assigned_ms = context.now_ms;
             }
@@ -95,8 +95,8 @@ impl Share {
     /// The members with capacity, in round-robin order. Takes linear time if no member has capacity.
     fn with_capacity(&self) -> impl Iterator<Item = usize> {
         let count = self.members.len();
-        let in_turn = (0..count).map(move |step| (self.turn + step) % count);
-        in_turn.filter(|at| self.members[*at].has_capacity())
+        let from_cursor = (0..count).map(move |step| (self.cursor + step) % count);
+        from_cursor.filter(|at| self.members[*at].has_capacity())
     }
 
     /// Chooses the member for a message, among those that have capacity and have not refused it.
@@ -293,7 +293,7 @@ impl Share {
 
     /// Gives each lane a different round-robin position, so that the lanes do not all begin with the same member. The members are
     /// sorted first, because the lanes may have got the joins in different orders.
-    pub fn spread_turns(&mut self, join: &JoinShare) {
+    pub fn spread_cursors(&mut self, join: &JoinShare) {
         if self.lane.get().is_none() || join.credit.is_none() || self.has_affinity() {
             return;
         }
@@ -302,7 +302,7 @@ impl Share {
         let places = 0..self.members.len();
         let connected = places.filter(|at| self.members[*at].node.is_some());
         let skipped = join.turn as usize % connected.clone().count().max(1);
-        self.turn = connected.clone().nth(skipped).unwrap_or(0);
+        self.cursor = connected.clone().nth(skipped).unwrap_or(0);
     }
 
     /// Runs before a round of assignments. A stalled member gets its topics back when half of its window is free, or

@@ -73,7 +73,7 @@ impl Shares {
         let mut share = Share::new(text, record.limits.unwrap_or_default(), record.version);
         share.queue = Queue::restored(record.first, record.sent_end, record.expires_from_ms)
             .with_counts(record.overflowed, record.behind_kept);
-        (share.turn, share.next_number) = (record.turn as usize, record.next_number);
+        (share.cursor, share.next_number) = (record.turn as usize, record.next_number);
         (share.strategy, share.assigned_ms) = (record.strategy(), record.assigned_ms);
         (share.new_waiting, share.queue.denied) = (record.new_waiting, record.denied);
         (share.lane, share.switch) = (Lane::restored(&record), Switch::restored(record.switch));
@@ -146,7 +146,7 @@ impl Share {
             denied: self.queue.denied,
             behind_kept: self.queue.behind_kept,
             version: self.version,
-            turn: self.turn as u32,
+            turn: self.cursor as u32,
             members: members.collect(),
             former: self.former.records(),
             keys: self.keys.records().collect(),

@@ -60,7 +60,7 @@ pub(super) struct Share {
     /// Decides which member with capacity gets the next message.
     pub strategy: ShareStrategy,
     /// The round-robin position: where the search for the next member begins.
-    pub turn: usize,
+    pub cursor: usize,
     /// With `WaitSticky`, the state time at which a message was last assigned.
     pub assigned_ms: u64,
     /// The number of messages that began to wait since the last search for messages to park: see `parking`.
@@ -126,7 +126,7 @@ impl Share {
             returned: Returned::default(),
             next_number: 0,
             strategy: ShareStrategy::InTurn,
-            turn: 0,
+            cursor: 0,
             assigned_ms: 0,
             new_waiting: 0,
             may_have_paused: true,
@@ -196,7 +196,7 @@ impl Share {
         if is_new_connection && self.strategy == ShareStrategy::WaitSticky {
             self.move_to_end(at);
         } else if is_new_connection {
-            self.spread_turns(join);
+            self.spread_cursors(join);
         }
         Some(self.wanted())
     }
@@ -328,7 +328,7 @@ impl Share {
                 .updates
                 .push(Arc::clone(&self.members[at].watcher_key));
             // Choose a random round-robin position. Otherwise all lanes would try the same member next.
-            self.turn = random as usize % self.members.len();
+            self.cursor = random as usize % self.members.len();
         }
         let member = &mut self.members[at];
         let used = member.unmoved(untaken).count();
@@ -421,7 +421,7 @@ impl Share {
     pub fn remove(&mut self, at: usize, counts: &mut Counts) {
         let former = self.members.remove(at);
         self.next_number = self.next_number.max(former.end());
-        self.turn -= usize::from(self.turn > at);
+        self.cursor -= usize::from(self.cursor > at);
         self.forget_refusals(&former.client);
         self.drop_refused_by_all(counts);
     }

@@ -21,7 +21,7 @@ use prost::Message as _;
 use super::session::{PAGE, Session, delivery_of};
 use super::{FILTERS, WINDOW, group_count, home_of, job_of, limits, subscription};
 use crate::clients::acks::{GATHER_SHARED, QueueKey};
-use crate::clients::intake::{Job, LaneTerms, Report, TICK_MS, Way, Window};
+use crate::clients::intake::{Job, LaneTerms, REVIEW_MS, Report, Way, Window};
 use crate::clients::member::{NOT_JOINED, ShareTerms, is_urgent, join_of_lanes, page};
 use crate::sim::node::process::{Process, Then, ignore, ms};
 use crate::sim::world::ctx::Ctx;
@@ -241,11 +241,11 @@ impl Process {
         while self.take_job(ctx, conn).is_some() {}
         while self.report_intake(ctx, conn).is_some() {}
         let session = self.session(conn)?;
-        if session.intake.needs_tick() && !std::mem::replace(&mut session.is_ticking, true) {
-            self.later(ctx, ms(TICK_MS), move |this, ctx| {
+        if session.intake.needs_review() && !std::mem::replace(&mut session.is_under_review, true) {
+            self.later(ctx, ms(REVIEW_MS), move |this, ctx| {
                 if let Some(session) = this.session(conn) {
-                    session.is_ticking = false;
-                    session.intake.handle_tick(now_ms(ctx));
+                    session.is_under_review = false;
+                    session.intake.handle_review(now_ms(ctx));
                 }
             });
         }

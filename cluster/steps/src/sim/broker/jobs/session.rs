@@ -44,7 +44,7 @@ pub(super) struct Session {
     /// The memberships in shares, by filter and lane.
     pub members: BTreeMap<Place, Member>,
     pub intake: Intake<Place, QueuedCopy>,
-    pub is_ticking: bool,
+    pub is_under_review: bool,
     /// The packets that wait behind a PUBLISH, which waits for the outbox.
     unread: VecDeque<Packet>,
     /// The end of the queue when the connection began.
@@ -154,7 +154,7 @@ impl Process {
             written: BytesMut::new(),
             members: BTreeMap::new(),
             intake: Intake::default(),
-            is_ticking: false,
+            is_under_review: false,
             unread: VecDeque::new(),
             inherited_end,
             has_updates: true,

@@ -1,4 +1,4 @@
-//! Lets new workers into a node whose disk is full, because they may empty a shared queue. A CONNECT does not show who is a worker.
+//! Lets new consumers into a node whose disk is full, because they may empty a shared queue. A CONNECT does not show who is a consumer.
 //! So a few clients get a *trial*: they must join an existing queue soon, or leave.
 
 use std::collections::HashSet;
@@ -15,7 +15,7 @@ const TRIALS_PER_S: u32 = 20;
 const REMEMBERED: Duration = Duration::from_secs(1_800);
 
 #[derive(Debug, Default)]
-pub struct WorkerTrials {
+pub struct ConsumerTrials {
     /// The start of the current second, and its trials.
     second: Option<(Instant, u32)>,
     /// Hashes of the client ids that have failed since `failing_since`. The rate bounds their number.
@@ -23,7 +23,7 @@ pub struct WorkerTrials {
     failing_since: Option<Instant>,
 }
 
-impl WorkerTrials {
+impl ConsumerTrials {
     /// Tells whether the client gets a trial now.
     pub fn handle_connect(&mut self, client: &ClientId, now: Instant) -> bool {
         if self
@@ -58,10 +58,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_keeps_retrying_takes_no_trial_from_workers() {
-        let [device, worker] =
-            ["device", "worker"].map(|id| ClientId::try_from(id).expect("a valid id"));
-        let (mut trials, now) = (WorkerTrials::default(), Instant::now());
+    fn a_device_that_keeps_retrying_takes_no_trial_from_consumers() {
+        let [device, consumer] =
+            ["device", "consumer"].map(|id| ClientId::try_from(id).expect("a valid id"));
+        let (mut trials, now) = (ConsumerTrials::default(), Instant::now());
         trials.handle_failure(&device, now);
         let mut admitted = |client, at| {
             (0..100)
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(
             [
                 admitted(&device, now),
-                admitted(&worker, now),
+                admitted(&consumer, now),
                 admitted(&device, now + 2 * REMEMBERED)
             ],
             [0, 20, 20]

@@ -1,20 +1,20 @@
-//! A client that stays behind on its own messages never has capacity. Each of those that is sent then gives a job a *turn*: the job is
+//! A client that stays behind on its own messages never has capacity. Each of those that is sent then adds one to its *allowance*: a job is
 //! taken, although it must wait at the connection. So each own message is a permit for one take, and jobs do not starve.
 
 /// How long the client's own messages come first, before jobs get permits. Unused permits expire after the same time, so a client
 /// that hangs has none.
-const TURN_MS: u64 = 1_000;
+const PERIOD_MS: u64 = 1_000;
 const DOUBLINGS_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct Allowance {
     /// Since when the client's own messages have been waiting, and their `progress` at the last poll.
     behind: Option<(u64, u64)>,
     count: usize,
     until_ms: u64,
 }
 
-impl Turns {
+impl Allowance {
     /// Returns how many jobs may be taken now. `unsent` is the number of jobs that are taken, but not sent yet. `progress` grows
     /// as the client's own messages are sent.
     ///
@@ -23,13 +23,13 @@ impl Turns {
     pub fn poll(&mut self, progress: u64, unsent: usize, now_ms: u64) -> usize {
         let (since_ms, known) = self.behind.get_or_insert((now_ms, progress));
         let sent = progress.saturating_sub(std::mem::replace(known, progress));
-        let Some(doublings) = (now_ms.saturating_sub(*since_ms) / TURN_MS).checked_sub(1) else {
+        let Some(doublings) = (now_ms.saturating_sub(*since_ms) / PERIOD_MS).checked_sub(1) else {
             return 0;
         };
         let unsent_max: usize = 1 << doublings.min(DOUBLINGS_MAX);
         if sent > 0 {
             self.count = unsent_max.min(self.count + sent as usize);
-            self.until_ms = now_ms + TURN_MS;
+            self.until_ms = now_ms + PERIOD_MS;
         } else if now_ms >= self.until_ms {
             self.count = 0;
         }
@@ -47,13 +47,20 @@ mod tests {
 
     #[test]
     fn a_job_follows_each_own_message_of_a_client_that_stays_behind() {
-        let mut turns = Turns::default();
-        assert_eq!([turns.poll(0, 0, 0), turns.poll(5, 0, 999)], [0, 0]);
-        assert_eq!(turns.poll(10, 0, 1_000), 1);
-        turns.handle_take();
-        assert_eq!([turns.poll(10, 0, 1_100), turns.poll(11, 1, 1_200)], [0, 0]);
-        assert_eq!(turns.poll(11, 0, 2_200), 0, "it hangs");
-        assert_eq!(turns.poll(14, 0, 4_000), 3);
-        assert_eq!(turns.poll(999, 6, 60_000), 250, "a socket drains in bursts");
+        let mut allowance = Allowance::default();
+        assert_eq!([allowance.poll(0, 0, 0), allowance.poll(5, 0, 999)], [0, 0]);
+        assert_eq!(allowance.poll(10, 0, 1_000), 1);
+        allowance.handle_take();
+        assert_eq!(
+            [allowance.poll(10, 0, 1_100), allowance.poll(11, 1, 1_200)],
+            [0, 0]
+        );
+        assert_eq!(allowance.poll(11, 0, 2_200), 0, "it hangs");
+        assert_eq!(allowance.poll(14, 0, 4_000), 3);
+        assert_eq!(
+            allowance.poll(999, 6, 60_000),
+            250,
+            "a socket drains in bursts"
+        );
     }
 }
