@@ -3,7 +3,7 @@
 use flotte_api::backlogs::BacklogLimit;
 use flotte_cluster::handle::{EndCause, EndedBacklog};
 use flotte_cluster::sinks::LaneId;
-use flotte_core::bulletins::NAME_CHARS_MAX;
+use flotte_core::notices::NAME_CHARS_MAX;
 use flotte_text::visible::cut;
 
 use super::group::Urgent;

@@ -38,7 +38,7 @@ use crate::runtime::node::Node;
 /// The timeout of one step. It is longer than a replica waits.
 const STEP_WITHIN: Duration = Duration::from_secs(50);
 /// The timeout of a step whose result does not matter.
-const NOTICE_WITHIN: Duration = Duration::from_secs(2);
+const ONE_WAY_WITHIN: Duration = Duration::from_secs(2);
 /// How often the rounds may begin.
 const ATTEMPTS_MAX: u32 = 10;
 /// Pieces of the file that wait for the reader.
@@ -146,13 +146,31 @@ impl Writer {
         Ok(answers.find_map(|(group, answer)| answer.job_came_back.then_some(group)))
     }
 
+    /// Returns a group and the reason if the rounds must be repeated.
+    async fn try_groups(&self) -> Result<Option<(GroupId, String)>, Error> {
+        const RETURNS: &str = "consumers keep giving QoS 2 jobs back to its shared queues";
+        match self.copy_groups().await {
+            Err(Error::Group { group, why }) if self.has_source_left(group) => {
+                Ok(Some((group, why)))
+            }
+            copied => Ok(copied?.map(|group| (group, RETURNS.to_owned()))),
+        }
+    }
+
+    /// Tells whether the replica that is read for a group has moved to another node, or is about to.
+    fn has_source_left(&self, group: GroupId) -> bool {
+        let source = self.sources.lock().get(&group).copied();
+        let meta = self.node.meta.read();
+        let assigned = meta.placement().get(&group).zip(source);
+        assigned.is_some_and(|(assigned, source)| !assigned.members.contains(&source))
+    }
+
     /// Copies all groups. Returns the users, the sinks and bans, and the retained messages.
     async fn capture(&self) -> Result<(Users, Vec<Record>, Vec<Retained>), Error> {
         self.check_no_restore().await?;
         let moved_index = moved_index_of(&self.node.meta.read())?;
         let mut attempts = 1..ATTEMPTS_MAX;
-        while let Some(group) = self.copy_groups().await? {
-            let why = "workers keep giving QoS 2 jobs back to its shared queues".to_owned();
+        while let Some((group, why)) = self.try_groups().await? {
             attempts.next().ok_or(Error::Group { group, why })?;
             self.notify_all(Step::End).await;
         }
@@ -293,7 +311,7 @@ impl Writer {
         let (node, requests) = (Arc::clone(&self.node), requests.collect::<Vec<_>>());
         async move {
             let calls = requests.into_iter();
-            join_all(calls.map(|(to, request)| call(&node, to, request, NOTICE_WITHIN))).await;
+            join_all(calls.map(|(to, request)| call(&node, to, request, ONE_WAY_WITHIN))).await;
         }
     }
 

@@ -242,9 +242,12 @@ fn four_nodes_give_lanes_to_new_queues_and_show_each_as_one_queue() {
         let said = until(RECOVERY, "the overflow of all lanes", async || {
             let round = rounds.replace(rounds.get() + 1);
             report(&addresses(&cluster), "t", 1, round..round + 1).await;
-            let mut nodes = cluster.nodes.iter();
-            let all_know = nodes.all(|node| node.logged("is full in at least one lane"));
-            Some(ctl(admin, &["status"]).0).filter(|_| all_know)
+            // Only the leader of a group reports its lane. A node may lead none, but no node has replicas of all groups.
+            let nodes = cluster.nodes.iter();
+            let reporting = nodes.filter(|node| node.logged("is full in at least one lane"));
+            let are_several = reporting.count() > 1;
+            let said = ctl(admin, &["status"]).0;
+            (are_several && said.contains("`$share/g/t` is full")).then_some(said)
         })
         .await;
         assert_eq!(said.matches("`$share/g/t` is full").count(), 1, "{said}");

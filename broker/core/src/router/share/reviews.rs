@@ -1,5 +1,5 @@
-//! One review for all connections of this node that have waiting jobs or reduced credit. So their reports share commits. An idle node
-//! has no review.
+//! One timer for all connections of this node that have waiting jobs or reduced credit. It reviews their intakes together, so their
+//! reports share commits. An idle node has no such timer.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! A client that stays behind on its own messages never has capacity. Each of those that is sent then adds one to its *allowance*: a job is
-//! taken, although it must wait at the connection. So each own message is a permit for one take, and jobs do not starve.
+//! A client that stays behind on its own messages never has capacity. So each own message that is sent is a permit to take one job,
+//! although that job must wait at the connection. These permits are the client's *allowance*, and they keep jobs from starving.
 
 /// How long the client's own messages come first, before jobs get permits. Unused permits expire after the same time, so a client
 /// that hangs has none.

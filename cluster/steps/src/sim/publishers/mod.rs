@@ -19,6 +19,9 @@ use self::world::World;
 use super::{is_long, number};
 use crate::clients::publisher::Wait;
 
+/// The run goes on to this many failures, so that it can print a short one for each rule.
+const FAILURES_MAX: usize = 10;
+
 #[test]
 fn a_publisher_keeps_its_order_across_its_connections() {
     let usual = if is_long() { 500_000 } else { 20_000 };
@@ -33,10 +36,13 @@ fn a_publisher_keeps_its_order_across_its_connections() {
             failures.entry(rule).or_insert_with(Vec::new).push(seed);
         }
         waits.append(&mut world.oracle.waits);
+        if failures.values().map(Vec::len).sum::<usize>() >= FAILURES_MAX {
+            break;
+        }
     }
     for (rule, seeds) in &failures {
         // The shortest trace is the easiest to read.
-        let traced = seeds.iter().take(100).map(|seed| {
+        let traced = seeds.iter().map(|seed| {
             let mut world = World::new(*seed, true);
             let (_, what) = world.run().expect_err("a seed is replayed exactly");
             (world.trace.unwrap_or_default(), what, seed)
