@@ -34,7 +34,6 @@ pub use flotte_cluster_datadir::StoreError;
 pub use flotte_cluster_datadir::recovery::{OldData, is_recovery_ordered};
 pub use flotte_cluster_journal::JournalError;
 pub use flotte_cluster_process::fatal::FatalError;
-pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::client_topics::topic_hash;
 pub use flotte_cluster_state::comparisons::Outcome;
 pub use flotte_cluster_state::group::{

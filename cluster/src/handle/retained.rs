@@ -75,7 +75,7 @@ impl RetainedBounds {
 }
 
 impl<'a> RetainedStore<'a> {
-    /// Proposes a retained message under this node's limits, in call order. A message above [`PART_BYTES`] starts only when the
+    /// Proposes a retained message under this node's limits, in call order. A message above 512 KiB starts only when the
     /// future is polled, and reports to `progress`. Resolves to the meta index and the result once this node has applied the
     /// message. For a device topic it resolves to a version, once the group has committed it. An oversized message is rejected at once.
     pub fn retain(

@@ -115,7 +115,7 @@ impl RestoreNeeds {
         }
     }
 
-    /// See [`Backups::lacking_space`](crate::handle::Backups::lacking_space).
+    /// See `Backups::lacking_space`.
     pub(crate) async fn lacking_space(&self, node: &Node) -> Vec<String> {
         let placement = node.meta.read().placement().clone();
         let holders = BTreeSet::from_iter(placement.values().flat_map(|set| set.members.clone()));
