@@ -286,6 +286,22 @@ fn a_record_that_went_ahead_at_the_end_of_an_outage_is_sent_again_in_its_place()
 }
 
 #[test]
+fn a_record_that_fails_once_behind_a_refused_one_keeps_its_place() {
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+    let node = Launch::new("one").start();
+    let hook = Hook::add(&node, json!({ "paused": true, "batch_max_messages": 1 }));
+    hook.answer(|payload| match payload {
+        "0" => 422,
+        "1" if !HAS_FAILED.swap(true, Ordering::Relaxed) => 503,
+        _ => 200,
+    });
+    block_on(async { publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..4).await });
+    sinks(&node, &["resume", &hook.name]);
+    hook.expect(1..4);
+    hook.wait(&node, "/dead", 1);
+}
+
+#[test]
 fn the_last_arrivals_of_two_publishers_are_in_order_whenever_an_outage_ends() {
     let node = Launch::new("one").start();
     let hooks = Vec::from_iter((1..=10).map(|refusals| {

@@ -3,13 +3,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::{Answer, Attempt, Health, Passes};
+use super::{Answer, Attempt, Health, Passes, Rule};
 
 /// What has happened to the attempts that begin with the first message of the lane.
 #[derive(Debug, Default)]
 pub(super) struct Head {
     pub number: u64,
     pub pauses: u32,
+    /// How many of them came before the latest refusal.
+    pub refused_pauses: u32,
     pub is_target_alive: bool,
     /// What a throttle that counts as an error has asked for. It holds unless the target takes other batches.
     pub asked_pause: Duration,
@@ -40,6 +42,8 @@ pub(super) struct Head {
     pub planned: VecDeque<(u64, Passes)>,
     /// One of its own publisher has gone since its last attempt.
     pub has_passed: bool,
+    /// It is refused, and a witness that keeps getting another error has got it again since.
+    pub may_pass_errors: bool,
     /// All claimed messages have failed as witnesses.
     pub has_tried_all: bool,
     /// A probe has gone since its last attempt.
@@ -61,5 +65,30 @@ impl Head {
         }
         self.failing_since.get_or_insert(attempt.ended);
         self.failure = Some((least.min(attempt.count), attempt.answer));
+        if attempt.answer == Answer::Refused {
+            self.refused_pauses = self.pauses;
+        }
+    }
+
+    /// The pauses that count as patience with this answer. Those between refusals say nothing about another error.
+    pub fn pauses_for(&self, answer: Answer) -> u32 {
+        match answer {
+            Answer::Refused => self.pauses,
+            _ => self.pauses - self.refused_pauses,
+        }
+    }
+
+    /// A witness in doubt has failed this often in a row. `rule` is that of its error. Returns whether another witness may follow
+    /// without a pause.
+    pub fn note_doubt(&mut self, doubts: u32, passes: Passes, rule: Rule) -> bool {
+        self.may_pass_errors = doubts > rule.repeats + rule.passing_from;
+        if self.may_pass_errors {
+            // This repeat must not use up the witnesses, and no second one is needed.
+            (self.witnesses, self.has_passed) = (self.witnesses + 1, true);
+        }
+        if self.may_pass_errors || passes == Passes::OwnPublisher {
+            self.planned.clear();
+        }
+        self.may_pass_errors || doubts == 1 || !self.planned.is_empty()
     }
 }

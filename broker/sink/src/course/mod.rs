@@ -6,6 +6,7 @@
 //! 2. That message becomes a dead letter if the target then takes another one, and it still fails.
 //! 3. That *evidence* may come from any lane of the node. If none has it, the lane sends a later message ahead, as a *witness*.
 //!    If all that it can claim have failed, one of its newest messages goes as a *probe*.
+//!    Neither passes a failed message of its publisher before that has got the patience of its own kind of failure.
 //! 4. A target that also fails for good batches gets more patience, measured by how long those have waited.
 //! 5. A service may ask for a pause because of one message or device. If that lasts, it counts as any other error.
 //!
@@ -128,8 +129,8 @@ pub(crate) struct Course {
     is_last_a_flake: bool,
     /// The last message of the batch that is being searched, and when that batch failed.
     search: Option<(u64, Instant)>,
-    /// The witnesses that have failed, and when. The claim of the lane bounds them.
-    failed_witnesses: BTreeMap<u64, Instant>,
+    /// The witnesses that have failed. The claim of the lane bounds them.
+    failed_witnesses: BTreeMap<u64, FailedWitness>,
     /// Set while a witness is in flight.
     witness: Option<Passes>,
 }
@@ -140,6 +141,16 @@ enum Passes {
     OwnPublisher,
     /// A probe, which passes also messages that were never tried.
     All,
+}
+
+/// The latest failure of a witness.
+#[derive(Debug, Clone, Copy)]
+struct FailedWitness {
+    at: Instant,
+    /// The target has named its content as the cause.
+    is_refused: bool,
+    /// How often in a row it has failed while it was [in doubt](Course::is_in_doubt).
+    doubts: u32,
 }
 
 impl Course {
@@ -289,9 +300,10 @@ impl Course {
         let (mut others, mut untried) = (Vec::new(), Vec::new());
         for (number, publisher) in waiting {
             let is_next = publishers.insert(publisher);
+            let failure = self.failed_witnesses.get(&number);
             if number == self.head.number {
                 continue;
-            } else if self.failed_witnesses.contains_key(&number) {
+            } else if failure.is_some_and(|witness| !self.is_in_doubt(witness)) {
                 failed.get_or_insert(number);
             } else if is_next {
                 others.push(number);
@@ -311,6 +323,12 @@ impl Course {
         };
         let numbers = numbers.into_iter().take(self.head.witnesses as usize + 1);
         numbers.map(|number| (number, passes)).collect()
+    }
+
+    /// Tells whether a failed witness may well be good, so that no message of its publisher may pass it. Witnesses follow a refusal
+    /// without any patience, and any request may get another error by chance.
+    fn is_in_doubt(&self, witness: &FailedWitness) -> bool {
+        self.is_refused() && !witness.is_refused && !self.head.may_pass_errors
     }
 
     /// Tells whether a probe follows, after [`Course::choose_witness`] has found none. It has no outcome, because no claim covers it.
@@ -411,7 +429,8 @@ impl Course {
         }
         if is_recent(self.flaked_at.replace(now), now) || head.overtaken_at.is_some() {
             health.flaked_at = Some(now);
-            if answer == Answer::Refused {
+            // A larger batch may have been refused for one of its other messages.
+            if answer == Answer::Refused && attempt.count >= head.failed_count {
                 health.misjudged_at = Some(now);
             }
         }
@@ -448,10 +467,10 @@ impl Course {
         self.head.has_split |= !self.pace.is_searching();
         self.pace.split(count);
         if count == 1 {
-            let as_witness = self.failed_witnesses.get(&self.head.number).copied();
+            let as_witness = self.failed_witnesses.get(&self.head.number);
             self.head
                 .alone_since
-                .get_or_insert(as_witness.unwrap_or(attempt.ended));
+                .get_or_insert(as_witness.map_or(attempt.ended, |witness| witness.at));
         }
         match self.head.alone_since {
             _ if rule.witnesses == 0 => self.pause_for(answer),
@@ -497,7 +516,7 @@ impl Course {
             return Next::Batch;
         }
         (head.witnesses, head.has_passed, head.took) = (rule.witnesses, false, attempt.took());
-        head.has_probed = false;
+        (head.has_probed, head.may_pass_errors) = (false, false);
         head.planned.clear();
         let lanes = health.failing().clamp(1, 8);
         let known_run = head.took * KNOWN_RUN_TIMES.saturating_mul(self.bad_runs.followers(since));
@@ -505,14 +524,15 @@ impl Course {
         let likely_after = REFUSED_RUN_LIKELY_AFTER * if head.fails_with_others { 3 } else { 1 };
         let is_likely_a_run =
             attempt.answer == Answer::Refused && attempt.ended - since >= likely_after;
+        let pauses = head.pauses_for(attempt.answer);
         head.passing_max = match rule.passing_from {
             0 if is_likely_a_run => Duration::MAX,
             0 => part + PASSING_AT_ONCE / lanes + head.took,
             _ if head.fails_with_others && attempt.ended - since < OUTAGE_LIKELY_FOR => {
                 Duration::ZERO
             }
-            from if head.pauses >= from + PASSING_AFTER => part.max(head.took * 3 / 2),
-            from if head.pauses >= from => part,
+            from if pauses >= from + PASSING_AFTER => part.max(head.took * 3 / 2),
+            from if pauses >= from => part,
             _ => Duration::ZERO,
         };
         Next::Witness
@@ -538,12 +558,11 @@ impl Course {
             Passes::Others => self.head.fails_with_others = true,
             Passes::OwnPublisher | Passes::All => self.head.passing += attempt.took(),
         }
-        if passes != Passes::All {
-            self.failed_witnesses
-                .insert(*attempt.numbers.start(), attempt.ended);
-        }
+        let may_go_on = passes == Passes::All || self.note_failed_witness(passes, attempt, health);
         self.head.witnesses -= 1;
-        if self.head.witnesses > 0 {
+        if !may_go_on {
+            Next::Pause(self.pause())
+        } else if self.head.witnesses > 0 {
             Next::Witness
         } else if self.is_refused() && passes == Passes::OwnPublisher {
             // Their time limits these witnesses. The lane only reports its state, and tries its first message again.
@@ -551,6 +570,27 @@ impl Course {
         } else {
             Next::Pause(self.pause())
         }
+    }
+
+    /// Returns whether another witness may follow without a pause.
+    fn note_failed_witness(&mut self, passes: Passes, attempt: &Attempt, health: &Health) -> bool {
+        let number = *attempt.numbers.start();
+        let mut witness = FailedWitness {
+            at: attempt.ended,
+            is_refused: matches!(attempt.answer, Answer::Refused | Answer::Unsendable),
+            doubts: 0,
+        };
+        let may_go_on = if self.is_in_doubt(&witness) {
+            let before = self.failed_witnesses.get(&number);
+            witness.doubts = before.map_or(0, |before| before.doubts) + 1;
+            let rule = Rule::of(attempt.answer, health, &self.head, attempt.ended);
+            self.head.note_doubt(witness.doubts, passes, rule)
+        } else {
+            // The errors behind a refusal may be an outage. Each witness that passes them risks the order when that ends.
+            witness.is_refused || passes == Passes::Others || !self.is_refused()
+        };
+        self.failed_witnesses.insert(number, witness);
+        may_go_on
     }
 
     fn pause_for(&mut self, answer: Answer) -> Next {

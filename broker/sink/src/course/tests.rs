@@ -665,6 +665,145 @@ fn witnesses_that_an_outage_has_failed_are_not_passed_behind_a_bad_record() {
 }
 
 #[test]
+fn a_witness_that_fails_by_chance_is_not_passed_behind_a_refused_record() {
+    for (answer, took) in [(Answer::Failed, ms(2)), (Answer::TimedOut, TIMEOUT)] {
+        for (publishers, times) in [(1, 1), (1, 6), (2, 1), (2, 6)] {
+            for bad in 1..=publishers {
+                let load = Load {
+                    publishers,
+                    ..Load::backlog(20)
+                };
+                let (mut target, mut left) = (choking(Answer::Refused, |one| one.1 < bad), times);
+                let far_end = |records: &[Record], now| {
+                    if records == [(0, bad)] && left > 0 {
+                        left -= 1;
+                        return (answer, took);
+                    }
+                    target(records, now)
+                };
+                let dead = Vec::from_iter((0..bad).map(|number| (0, number)));
+                run(load, ms(600_000), far_end).expect(load, &dead);
+            }
+        }
+    }
+}
+
+#[test]
+fn witnesses_that_an_outage_has_failed_are_not_passed_behind_a_refused_record() {
+    let load = Load::backlog(4_000);
+    let mut target = choking(Answer::Refused, |one| one.1 == 0);
+    let mut has_failed_again = false;
+    let far_end = |records: &[Record], now| {
+        let is_over = now >= ms(120_000);
+        if is_over && (records != [(0, 1)] || std::mem::replace(&mut has_failed_again, true)) {
+            return target(records, now);
+        }
+        (Answer::Failed, ms(2))
+    };
+    run(load, ms(150_000), far_end).expect(load, &[(0, 0)]);
+}
+
+/// All devices send their bad readings at the same time, so no other lane has evidence.
+#[test]
+fn refused_records_among_random_failures_keep_the_order() {
+    for seed in 0..600 {
+        let load = Load {
+            nodes: 3,
+            publishers: 1 + seed % 3,
+            ..Load::fleet(60, ms(seed % 2 * 100))
+        };
+        let is_bad = |(_, number): Record| number / load.publishers % 10 == 3;
+        let (mut target, mut rng) = (
+            choking(Answer::Refused, is_bad),
+            StdRng::seed_from_u64(seed),
+        );
+        let far_end = |records: &[Record], now| match target(records, now) {
+            (Answer::Taken, _) if rng.random_bool(0.05) => (Answer::Failed, ms(2)),
+            (Answer::Taken, _) if rng.random_bool(0.025) => (Answer::TimedOut, ms(1_500)),
+            answer => answer,
+        };
+        let outcome = run(load, ms(600_000), far_end);
+        let counts = (outcome.dead.len(), outcome.stored.len());
+        assert_eq!(counts, (48, 432), "{seed}");
+        assert!(outcome.is_in_order(load), "{seed}");
+    }
+}
+
+/// The service checks the content first, and its database is down.
+#[test]
+fn errors_behind_refused_records_keep_the_order_however_long_they_last() {
+    for (publishers, bad) in [(1, 1), (1, 3), (3, 1), (3, 5)] {
+        for end in [ms(500), ms(8_000), ms(40_000), ms(200_000)] {
+            let load = Load {
+                publishers,
+                ..Load::backlog(4_000)
+            };
+            let mut target = choking(Answer::Refused, |one| one.1 < bad);
+            let far_end = |records: &[Record], now| match target(records, now) {
+                (Answer::Taken, _) if now < end => (Answer::Failed, ms(2)),
+                answer => answer,
+            };
+            let dead = Vec::from_iter((0..bad).map(|number| (0, number)));
+            run(load, end + ms(6_000), far_end).expect(load, &dead);
+        }
+    }
+}
+
+#[test]
+fn records_that_always_fail_behind_a_refused_one_do_not_block_it() {
+    for (answer, took, limit) in [
+        (Answer::Failed, ms(2), 90_000),
+        (Answer::TimedOut, TIMEOUT, 1_200_000),
+    ] {
+        for publishers in [1, 3] {
+            let load = Load {
+                publishers,
+                ..Load::backlog(1_020)
+            };
+            let far_end = |records: &[Record], _| match records[0].1 {
+                1..10 => (answer, took),
+                ..1_000 => (Answer::Refused, ms(2)),
+                _ => (Answer::Taken, ms(2)),
+            };
+            let outcome = run(load, ms(limit), far_end);
+            assert_eq!(outcome.dead.first(), Some(&(0, 0)), "{answer:?}");
+        }
+    }
+}
+
+#[test]
+fn pauses_after_refusals_do_not_let_a_witness_pass_a_later_error() {
+    let load = Load {
+        every: ms(60_000),
+        ..Load::backlog(2)
+    };
+    let mut errors = 0..3;
+    let far_end = |records: &[Record], now| match records[0].1 {
+        _ if now < load.every => (Answer::Refused, ms(2)),
+        0 if errors.next().is_some() => (Answer::Failed, ms(2)),
+        _ => (Answer::Taken, ms(2)),
+    };
+    run(load, ms(120_000), far_end).expect(load, &[]);
+}
+
+/// A good record fails by chance, and its next batch is refused for a bad one.
+#[test]
+fn a_refusal_of_a_larger_batch_does_not_make_refusals_suspect() {
+    let load = Load {
+        every: ms(100),
+        ..Load::backlog(100)
+    };
+    let mut target = choking(Answer::Refused, |one| one.1 % 10 == 5);
+    let mut failed = BTreeSet::new();
+    let far_end = |records: &[Record], now| match records {
+        [(_, number)] if number % 10 == 4 && failed.insert(*number) => (Answer::Failed, ms(2)),
+        _ => target(records, now),
+    };
+    let dead = Vec::from_iter((5..100).step_by(10).map(|number| (0, number)));
+    run(load, ms(11_000), far_end).expect(load, &dead);
+}
+
+#[test]
 fn a_slow_target_gets_batches_that_it_finishes_in_time() {
     let load = Load::backlog(15_000);
     let outcome = run(load, Duration::MAX, |records: &[Record], _| {

@@ -352,7 +352,7 @@ impl<'a> Pump<'a> {
                 (self.why, self.is_of_place) = (failure.why.clone(), failure.is_of_place);
             } else if failure.is_of_place {
                 // A witness for a closed place gives no evidence, so the next one must get its turn.
-                answer = Answer::Failed;
+                answer = Answer::Unsendable;
             }
             return Ok(self.tell(&all, batch.times_ms(|_| true), began..ended, answer));
         }
