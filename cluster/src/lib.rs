@@ -38,9 +38,9 @@ pub mod wire {
         ClientSession, ClientSummary, ClientsRequest, ClientsResponse, Close, Endpoint, Enqueue,
         EnqueueReply, Fate, Forward, LaneWish, LedGroup, Login, LoginsRequest, LoginsResponse,
         MessageAuthor, NamedClients, Open, OrderTopic, Origin, OutboxKey, OutboxMessage, Overflow,
-        PacketLimit, PresenceEvent, Publication, QueueLimits, QueueRule, ReadRights, Replay,
-        ReplayStep, Replayed, Retain, RetainedMessage, SettledRun, SharePick, ShareStrategy,
-        SinkCopies, SnOpen, SnTopicId, Stamp, StorageLimit, StoreTopicId, Subscription,
-        SummaryPage, TopicSummary, TraceContext, add_lanes_reply,
+        PacketLimit, PresenceEvent, Publication, QueueLimits, QueueRule, QueuedOrigin, ReadRights,
+        Replay, ReplayStep, Replayed, Retain, RetainedMessage, SettledRun, SharePick,
+        ShareStrategy, SinkCopies, SnOpen, SnTopicId, Stamp, StorageLimit, StoreTopicId,
+        Subscription, SummaryPage, TopicSummary, TraceContext, add_lanes_reply,
     };
 }

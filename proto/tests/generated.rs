@@ -10,9 +10,10 @@ fn generate(into: &Path) -> Result<String, Box<dyn std::error::Error>> {
     let descriptors = protox::compile(FILES, ["proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
-        // Few messages are traced.
+        // Few messages have these fields.
         .boxed(".flotte.v1.Forward.trace")
         .boxed(".flotte.v1.Publication.trace")
+        .boxed(".flotte.v1.Publication.origin")
         .boxed(".flotte.v1.Enqueue.sinks")
         .boxed(".flotte.v1.Addressee.source")
         .boxed(".flotte.v1.BackupCopy.job")

@@ -8,7 +8,7 @@ use flotte_auth::acl::{Account, OwnRules, Subject};
 use flotte_cluster::clients::outbox::OutboxFirst;
 use flotte_cluster::handle::{AllEnqueued, OutboxEntry, Wanted};
 use flotte_cluster::level::FeatureLevel;
-use flotte_cluster::wire::{MessageAuthor, Origin, OutboxKey, Retain, RetainResult};
+use flotte_cluster::wire::{MessageAuthor, OutboxKey, Retain, RetainResult};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::property::PropertyId;
 use flotte_mqtt::session::Message;
@@ -36,7 +36,7 @@ pub async fn publish(
     wanted: Wanted,
 ) -> Option<AllEnqueued> {
     let (author, ended_index) = (entry.message.author.clone(), entry.message.ended_index);
-    let (ended_ms, epoch) = (entry.message.ended_ms, entry.message.epoch);
+    let (ended_ms, origin) = (entry.message.ended_ms, entry.origin());
     let Some(mut message) = outgoing(entry, key) else {
         warn!("cannot decode a will");
         return Some(done());
@@ -83,11 +83,7 @@ pub async fn publish(
             crate::sparkplug::store(&shared, &mut message).await.ok()?;
         }
     }
-    message.origin = (epoch > 0).then(|| Origin {
-        epoch,
-        will: true,
-        ..Origin::default()
-    });
+    message.origin = origin;
     route(shared, message, ended_index, ended_ms, wanted).await
 }
 
@@ -141,7 +137,8 @@ async fn route(
             ..retain_command(&message, RetainRefusal::Silent)
         };
         match shared.cluster().retained().retain(retain, None).await {
-            Ok((_, RetainResult::Quota)) => {
+            Ok((_, refused @ (RetainResult::Quota | RetainResult::OrderedQuota))) => {
+                message.content.is_ordered |= refused == RetainResult::OrderedQuota;
                 counter!("flotte_retained_refused_total", "reason" => "quota").increment(1);
             }
             // Subscribers get every will [MQTT-3.1.2-8]. Without the flag, no bridge retains it either.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotte_mqtt::cow_map::CowMap;
-use flotte_proto::{FenceRecord, Origin};
+use flotte_proto::{FenceRecord, Origin, RetainedMessage};
 use twox_hash::XxHash3_64;
 
 /// How long a fence lasts after its last renewal. By then the previous node has sent everything or is known to be gone.
@@ -15,6 +15,7 @@ const FREED_MAX: usize = 100;
 /// These follow the client id in the keys of its other fences. No client id contains a 0.
 const EARLY: &[u8] = b"\0e";
 const WILL: &[u8] = b"\0w";
+const VERSION: &[u8] = b"\0v";
 
 /// The latest connection epoch of each publisher that has moved.
 #[derive(Debug, Default)]
@@ -36,91 +37,156 @@ pub struct FrozenFences {
 
 #[derive(Debug, Clone, Copy)]
 struct Fence {
+    /// Lower epochs are refused. The fence of a repeat holds a version of a retained message here.
     epoch: u64,
     until_ms: u64,
+    topics: Topics,
+}
+
+/// A set of topics, with one bit for each of 64 classes. So a publisher has one fence, however many topics it uses.
+#[derive(Debug, Clone, Copy)]
+struct Topics(u64);
+
+/// What the fences need to know about a message.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival<'a> {
+    pub publisher: &'a [u8],
+    pub origin: Origin,
+    pub topic: &'a [u8],
+    pub retain: bool,
+    /// Its version in the retained store, or 0 if it has none yet.
+    pub version: u64,
+}
+
+impl Topics {
+    const ALL: Self = Self(u64::MAX);
+
+    fn of(topic: &[u8]) -> Self {
+        Self(1 << (XxHash3_64::oneshot(topic) % 64))
+    }
+}
+
+impl<'a> Arrival<'a> {
+    /// A message that arrives at the retained store.
+    pub fn to_store(message: &'a RetainedMessage, origin: Origin) -> Self {
+        Self {
+            publisher: &message.publisher,
+            origin,
+            topic: &message.topic,
+            retain: true,
+            version: 0,
+        }
+    }
+
+    /// Nobody would repeat a message from the outbox, so no fence refuses it.
+    fn is_from_outbox(&self) -> bool {
+        self.origin.will || self.origin.repeat
+    }
+
+    fn early_key(&self) -> Vec<u8> {
+        [self.publisher, EARLY].concat()
+    }
+
+    fn topic_key(&self, kind: &[u8]) -> Vec<u8> {
+        let topic = XxHash3_64::oneshot(self.topic).to_be_bytes();
+        [self.publisher, kind, &topic].concat()
+    }
 }
 
 impl Fences {
-    /// Returns `false` if a message arrives too late. `retained` is its topic, if it is retained or a will.
-    pub fn admit_message(
-        &mut self,
-        publisher: &[u8],
-        origin: Origin,
-        retained: Option<&[u8]>,
-        now_ms: u64,
-    ) -> bool {
-        self.admit_origin(publisher, origin, now_ms)
-            && retained.is_none_or(|topic| self.admit_retained(publisher, origin, topic, now_ms))
+    /// Returns `false` if a message arrives too late. Otherwise it raises the fences of the message.
+    pub fn admit_message(&mut self, message: &Arrival<'_>, now_ms: u64) -> bool {
+        self.admit_origin(message, now_ms) && self.admit_retained(message, now_ms)
     }
 
-    /// Returns `false` if a newer connection has overtaken the message. Nobody would repeat a will, so it always passes.
-    pub fn admit_origin(&mut self, publisher: &[u8], origin: Origin, now_ms: u64) -> bool {
+    /// Returns `false` if a newer connection has overtaken the message.
+    pub fn admit_origin(&mut self, message: &Arrival<'_>, now_ms: u64) -> bool {
+        let origin = message.origin;
         if origin.will || self.is_empty() && !origin.overtakes {
             return true;
         }
-        let is_in_time = self.admit(publisher, origin.epoch, origin.overtakes, now_ms);
-        if !origin.early {
-            return is_in_time;
+        self.advance(now_ms);
+        let is_late = self.is_fenced(message.publisher, origin.epoch, message.topic, now_ms);
+        if origin.overtakes && !is_late {
+            let topics = match origin.by_topic {
+                true => Topics::of(message.topic),
+                false => Topics::ALL,
+            };
+            self.raise(message.publisher, origin.epoch, topics);
         }
-        let key = [publisher, EARLY].concat();
-        self.admit(&key, origin.epoch, origin.overtakes_early, now_ms)
+        match origin.early {
+            true => self.admit(
+                &message.early_key(),
+                origin.epoch,
+                origin.overtakes_early,
+                now_ms,
+            ),
+            false => !is_late || origin.repeat,
+        }
     }
 
-    /// Returns `false` if a retained message would follow the will of its connection on the same topic.
-    pub fn admit_retained(
-        &mut self,
-        publisher: &[u8],
-        origin: Origin,
-        topic: &[u8],
-        now_ms: u64,
-    ) -> bool {
-        if origin.early || self.is_empty() && !origin.will {
+    /// Returns `false` if a retained message would follow a newer one from the outbox: the will of its connection, or a repeat.
+    pub fn admit_retained(&mut self, message: &Arrival<'_>, now_ms: u64) -> bool {
+        let (origin, is_from_outbox) = (message.origin, message.is_from_outbox());
+        if !(message.retain || origin.will) || origin.early || self.is_empty() && !is_from_outbox {
             return true;
         }
-        let key = will_key(publisher, topic);
         let epoch = origin.epoch.saturating_add(origin.will.into());
-        self.admit(&key, epoch, origin.will, now_ms) || origin.will
+        let follows_will = !self.admit(&message.topic_key(WILL), epoch, origin.will, now_ms);
+        let follows_repeat = message.version > 0
+            && !self.admit(
+                &message.topic_key(VERSION),
+                message.version,
+                origin.repeat,
+                now_ms,
+            );
+        is_from_outbox || !follows_will && !follows_repeat
     }
 
-    /// Returns `false` if a message is from a previous connection of the publisher and arrives too late. `overtakes` means that
-    /// messages of previous connections may still follow this message. It sets or renews the fence.
-    pub fn admit(&mut self, publisher: &[u8], epoch: u64, overtakes: bool, now_ms: u64) -> bool {
-        if self.publishers.is_empty() && !overtakes {
+    /// Returns `false` if the fence of `key` has a higher epoch. Otherwise `raises` sets or renews that fence.
+    pub fn admit(&mut self, key: &[u8], epoch: u64, raises: bool, now_ms: u64) -> bool {
+        if self.is_empty() && !raises {
             return true;
         }
-        self.now_ms = now_ms;
-        self.free_some();
-        if self.is_fenced(publisher, epoch, now_ms) {
-            return false;
+        self.advance(now_ms);
+        let is_late = self.is_fenced(key, epoch, &[], now_ms);
+        if raises && !is_late {
+            self.raise(key, epoch, Topics::ALL);
         }
-        if overtakes {
-            let until_ms = now_ms + FENCED_MS;
-            self.set(publisher, Fence { epoch, until_ms });
-        }
-        true
+        !is_late
     }
 
-    /// Tells whether [`Fences::admit_message`] would refuse a retained message. It sets no fence.
-    pub fn would_refuse(
-        &self,
-        publisher: &[u8],
-        origin: Origin,
-        topic: &[u8],
-        now_ms: u64,
-    ) -> bool {
-        let is_fenced = |key: &[u8]| self.is_fenced(key, origin.epoch, now_ms);
-        if origin.will || self.is_empty() {
+    /// Tells whether [`Fences::admit_message`] would refuse a message [for the store](Arrival::to_store). It raises no fence.
+    pub fn would_refuse(&self, message: &Arrival<'_>, now_ms: u64) -> bool {
+        let epoch = message.origin.epoch;
+        let is_fenced = |key: &[u8]| self.is_fenced(key, epoch, message.topic, now_ms);
+        if message.is_from_outbox() || self.is_empty() {
             false
-        } else if origin.early {
-            is_fenced(&[publisher, EARLY].concat())
+        } else if message.origin.early {
+            is_fenced(&message.early_key())
         } else {
-            is_fenced(publisher) || is_fenced(&will_key(publisher, topic))
+            is_fenced(message.publisher) || is_fenced(&message.topic_key(WILL))
         }
     }
 
-    fn is_fenced(&self, key: &[u8], epoch: u64, now_ms: u64) -> bool {
+    fn is_fenced(&self, key: &[u8], epoch: u64, topic: &[u8], now_ms: u64) -> bool {
+        self.publishers.get(key).is_some_and(|fence| {
+            epoch < fence.epoch
+                && now_ms < fence.until_ms
+                && fence.topics.0 & Topics::of(topic).0 != 0
+        })
+    }
+
+    /// A fence that is in force never becomes lower or narrower.
+    fn raise(&mut self, key: &[u8], epoch: u64, topics: Topics) {
         let known = self.publishers.get(key);
-        known.is_some_and(|fence| epoch < fence.epoch && now_ms < fence.until_ms)
+        let known = known.filter(|fence| self.now_ms < fence.until_ms);
+        let fence = Fence {
+            epoch: known.map_or(epoch, |known| known.epoch.max(epoch)),
+            until_ms: self.now_ms + FENCED_MS,
+            topics: Topics(known.map_or(0, |known| known.topics.0) | topics.0),
+        };
+        self.set(key, fence);
     }
 
     /// The number of fences, including ended ones.
@@ -141,8 +207,12 @@ impl Fences {
     }
 
     pub fn restore(&mut self, record: &FenceRecord) {
-        let (epoch, until_ms) = (record.epoch, record.until_ms);
-        self.set(&record.publisher, Fence { epoch, until_ms });
+        let fence = Fence {
+            epoch: record.epoch,
+            until_ms: record.until_ms,
+            topics: Topics(!record.open_topics),
+        };
+        self.set(&record.publisher, fence);
     }
 
     fn set(&mut self, publisher: &[u8], fence: Fence) {
@@ -155,7 +225,9 @@ impl Fences {
         }
     }
 
-    fn free_some(&mut self) {
+    /// Takes the time of a message, and frees some of the fences that have ended by then.
+    fn advance(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
         for _ in 0..FREED_MAX {
             let is_due = self
                 .ends
@@ -175,8 +247,9 @@ impl Fences {
     }
 }
 
-fn will_key(publisher: &[u8], topic: &[u8]) -> Vec<u8> {
-    [publisher, WILL, &XxHash3_64::oneshot(topic).to_be_bytes()].concat()
+/// A node keeps its own fences under this hash of the client id, because a queue does not store the id.
+pub fn publisher_hash(client: &[u8]) -> u64 {
+    XxHash3_64::oneshot(client)
 }
 
 impl FrozenFences {
@@ -187,6 +260,7 @@ impl FrozenFences {
             publisher: bytes::Bytes::copy_from_slice(publisher),
             epoch: fence.epoch,
             until_ms: fence.until_ms,
+            open_topics: !fence.topics.0,
         })
     }
 }
@@ -210,23 +284,22 @@ mod tests {
 
     #[test]
     fn a_look_at_the_fences_agrees_with_an_admission() {
-        let origin = |epoch, bits: u8| Origin {
+        let origin = |epoch, bits: u16| Origin {
             epoch,
             overtakes: bits & 1 > 0,
             will: bits & 2 > 0,
             early: bits & 4 > 0,
             overtakes_early: bits & 8 > 0,
+            by_topic: bits & 16 > 0,
+            repeat: bits & 36 == 32,
         };
         let mut refused = 0;
-        for (first, then) in (0..=u8::MAX).map(|both| (both >> 4, both & 15)) {
-            for (epoch, topic) in [(3, b"a"), (4, b"a"), (4, b"b"), (5, b"a")] {
-                let (mut fences, then) = (Fences::default(), origin(epoch, then));
-                fences.admit_message(b"p", origin(4, first), Some(b"a"), 0);
-                let is_refused = fences.would_refuse(b"p", then, topic, 1);
-                assert_eq!(
-                    is_refused,
-                    !fences.admit_message(b"p", then, Some(topic), 1)
-                );
+        for (first, then) in (0..1 << 12).map(|both| (both >> 6, both & 63)) {
+            for (epoch, topic) in [(3, "a"), (3, "b"), (4, "a"), (4, "b"), (5, "a")] {
+                let (mut fences, then) = (Fences::default(), retained(origin(epoch, then), topic));
+                fences.admit_message(&retained(origin(4, first), "a"), 0);
+                let is_refused = fences.would_refuse(&then, 1);
+                assert_eq!(is_refused, !fences.admit_message(&then, 1));
                 refused += u32::from(is_refused);
             }
         }
@@ -271,14 +344,68 @@ mod tests {
             will: flags.contains("will"),
             early: flags.contains("early"),
             overtakes_early: flags.contains("waited"),
+            by_topic: flags.contains("topic"),
+            repeat: flags.contains("repeat"),
         }
+    }
+
+    fn retained(origin: Origin, topic: &str) -> Arrival<'_> {
+        Arrival {
+            publisher: b"p",
+            origin,
+            topic: topic.as_bytes(),
+            retain: true,
+            version: 0,
+        }
+    }
+
+    fn plain(origin: Origin, topic: &str) -> Arrival<'_> {
+        Arrival {
+            retain: false,
+            ..retained(origin, topic)
+        }
+    }
+
+    #[test]
+    fn a_client_without_a_session_fences_only_the_topics_that_it_uses_again() {
+        let mut fences = Fences::default();
+        let passes = |fences: &mut Fences, now_ms| {
+            ["a", "b", "c"].map(|topic| fences.admit_message(&plain(origin(4, ""), topic), now_ms))
+        };
+        fences.admit_message(&plain(origin(5, "overtakes topic"), "a"), 0);
+        assert_eq!(passes(&mut fences, 0), [false, true, true]);
+        fences.admit_message(&plain(origin(6, "overtakes topic"), "b"), 0);
+        let mut restored = Fences::default();
+        fences
+            .freeze()
+            .records()
+            .for_each(|one| restored.restore(&one));
+        assert_eq!(passes(&mut restored, 0), [false, false, true]);
+        fences.admit_message(&plain(origin(7, "overtakes topic"), "c"), FENCED_MS);
+        assert_eq!(passes(&mut fences, FENCED_MS), [true, true, false]);
+    }
+
+    #[test]
+    fn a_repeat_is_never_refused_and_fences_what_was_sent_before_it() {
+        let mut fences = Fences::default();
+        let mut admit = |origin, topic, version| {
+            let message = retained(origin, topic);
+            fences.admit_message(&Arrival { version, ..message }, 0)
+        };
+        let repeat = origin(4, "overtakes topic repeat");
+        assert!(admit(repeat, "a", 20));
+        assert!(!admit(origin(4, ""), "a", 19) && !admit(origin(3, ""), "a", 0));
+        assert!(admit(origin(4, ""), "a", 21), "its connection may go on");
+        assert!(admit(origin(4, ""), "b", 19) && admit(origin(4, "early"), "a", 19));
+        assert!(admit(origin(5, "overtakes"), "a", 30) && admit(repeat, "a", 10));
     }
 
     #[test]
     fn a_will_fences_only_the_retained_messages_of_its_connection_and_topic() {
         let mut fences = Fences::default();
         let mut admit = |origin, topic: Option<&str>| {
-            fences.admit_message(b"p", origin, topic.map(str::as_bytes), 0)
+            let message = topic.map_or(plain(origin, "t"), |topic| retained(origin, topic));
+            fences.admit_message(&message, 0)
         };
         assert!(admit(origin(4, "will"), Some("t")) && admit(origin(2, "will"), Some("t")));
         assert!(!admit(origin(4, ""), Some("t")));
@@ -291,7 +418,7 @@ mod tests {
     #[test]
     fn only_an_early_message_overtakes_an_early_message() {
         let mut fences = Fences::default();
-        let mut admit = |origin| fences.admit_message(b"p", origin, None, 0);
+        let mut admit = |origin| fences.admit_message(&plain(origin, "t"), 0);
         assert!(admit(origin(5, "overtakes")) && admit(origin(5, "early overtakes")));
         assert!(admit(origin(4, "early")));
         assert!(admit(origin(6, "early overtakes waited")));

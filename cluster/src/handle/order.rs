@@ -8,8 +8,8 @@ use bytes::Bytes;
 use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::kicks::{CALL_TIMEOUT, target};
-use flotte_cluster_steps::clients::publisher::RetainedInFlight;
 use flotte_cluster_steps::clients::publisher::limits::{ANNOUNCE_WAIT, HOME_WAIT};
+use flotte_cluster_steps::clients::publisher::{Links, RetainedInFlight};
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_types::id::{NodeId, NodeRef};
 use flotte_cluster_types::level::FeatureLevel;
@@ -38,6 +38,19 @@ impl PublisherOrder<'_> {
     /// Tells whether the last retained message of a client on a topic was ordered. This knows no device topics.
     pub fn was_ordered(self, topic: &TopicName, client: &[u8]) -> bool {
         self.cluster.node.meta.read().was_ordered(topic, client)
+    }
+
+    /// The state time of the meta group, on which all nodes agree.
+    pub fn now_ms(self) -> u64 {
+        self.cluster.node.meta.time().now_ms()
+    }
+
+    /// The other nodes that are Up, and at the ends of these links.
+    pub fn ends_of(self, links: Links) -> Vec<NodeRef> {
+        let meta = self.cluster.node.meta.read();
+        let up = meta.up_members().map(|(node, _)| node);
+        up.filter(|one| one.node != self.cluster.node.id && links.contains(one.node))
+            .collect()
     }
 
     /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves once

@@ -161,6 +161,9 @@ impl FeatureLevel {
     /// attempt.
     pub const STEADY_ORDER: FeatureLevel = FeatureLevel(11);
 
+    /// Clients without a session and repeats from the outbox raise fences, and an ordered message takes its fence through the queue.
+    pub const FULL_FENCES: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

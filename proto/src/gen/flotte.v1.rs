@@ -1651,6 +1651,25 @@ pub struct Origin {
     /// With `early`: no node that is Up has early messages of previous connections. From now on they are rejected.
     #[prost(bool, tag = "5")]
     pub overtakes_early: bool,
+    /// Since level 11, with `overtakes`: only messages on the same topic are rejected. Their client has no session, so it repeats none.
+    #[prost(bool, tag = "6")]
+    pub by_topic: bool,
+    /// Since level 11: the message is a QoS 2 publish from an outbox. It is never rejected. If it is retained, the client's earlier
+    /// versions of its topic are rejected from now on.
+    #[prost(bool, tag = "7")]
+    pub repeat: bool,
+}
+/// The origin of an ordered message in a queue. The subscriber's node raises its fence, because older messages may be on a link.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueuedOrigin {
+    /// The hash of the publisher's client id.
+    #[prost(fixed64, tag = "1")]
+    pub publisher: u64,
+    #[prost(message, optional, tag = "2")]
+    pub origin: ::core::option::Option<Origin>,
+    /// The state time of the meta group at which the message was routed.
+    #[prost(uint64, tag = "3")]
+    pub routed_ms: u64,
 }
 /// A part of a retained payload that is too large for one command. Received parts are dropped when the incarnation of the
 /// proposing node ends. Retain turns them into the payload of a message. The reply is RetainReply.
@@ -1823,6 +1842,8 @@ pub mod retain_reply {
         OrderedUnmatched = 63,
         /// Since level 11, for the repeat of a QoS 0 will: nothing changed, and the will must not be routed, because it has left its outbox.
         Finished = 64,
+        /// Since level 11, for a QoS 0 will: like QUOTA, and it is ordered.
+        OrderedQuota = 65,
     }
     impl Result {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1840,6 +1861,7 @@ pub mod retain_reply {
                 Self::Ordered => "ORDERED",
                 Self::OrderedUnmatched => "ORDERED_UNMATCHED",
                 Self::Finished => "FINISHED",
+                Self::OrderedQuota => "ORDERED_QUOTA",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1854,6 +1876,7 @@ pub mod retain_reply {
                 "ORDERED" => Some(Self::Ordered),
                 "ORDERED_UNMATCHED" => Some(Self::OrderedUnmatched),
                 "FINISHED" => Some(Self::Finished),
+                "ORDERED_QUOTA" => Some(Self::OrderedQuota),
                 _ => None,
             }
         }
@@ -2310,6 +2333,9 @@ pub struct FenceRecord {
     pub epoch: u64,
     #[prost(uint64, tag = "3")]
     pub until_ms: u64,
+    /// Since level 11: a bit for each class of topics that the fence does not cover.
+    #[prost(fixed64, tag = "4")]
+    pub open_topics: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutboxKeysRecord {
@@ -2541,6 +2567,9 @@ pub struct OutboxMessage {
     /// Since level 10, for a QoS 2 publish in a cluster with sinks: the user of its client.
     #[prost(string, optional, tag = "10")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
+    /// Since level 11, for a QoS 2 publish: the epoch of its connection.
+    #[prost(uint64, tag = "11")]
+    pub publish_epoch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageAuthor {
@@ -2751,7 +2780,7 @@ pub struct OpenReply {
     /// With `queue`: the group stores the session, whether new or resumed.
     #[prost(bool, tag = "10")]
     pub durable: bool,
-    /// With `queue`: messages published on the client's previous connections may still be in flight.
+    /// Messages published on the client's previous connections may still be in flight. Below level 11, only with `queue`.
     #[prost(bool, tag = "11")]
     pub overtakes: bool,
     /// Since level 10: the topics of the client's earlier `OrderTopic` commands.
@@ -3157,6 +3186,9 @@ pub struct Publication {
     /// Since level 10: the message keeps its place among others with this flag, whatever their QoS is.
     #[prost(bool, tag = "10")]
     pub ordered: bool,
+    /// Since level 11: set if the message is ordered, and raises a fence.
+    #[prost(message, optional, boxed, tag = "11")]
+    pub origin: ::core::option::Option<::prost::alloc::boxed::Box<QueuedOrigin>>,
 }
 /// The place of a sampled message in an OpenTelemetry trace. Clients never see it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6,6 +6,7 @@ mod bridges;
 pub(crate) mod durable_shares;
 pub mod lanes;
 mod last_publishes;
+mod late_publishes;
 mod many_retained;
 mod messages;
 mod packet_order;

@@ -65,6 +65,7 @@ pub(super) fn checked(
         ended_index: 0,
         ended_ms: 0,
         epoch: 0,
+        publish_epoch: 0,
         user: None,
     };
     let bytes = will.topic.len() + will.properties.len() + will.payload.len();

@@ -239,6 +239,7 @@ fn publication(copy: &Delivery) -> Publication {
             .map(|at| at.saturating_sub(now_ms()).max(1)),
         retain_index: 0,
         trace: None,
+        origin: None,
         ordered: false,
         slot: 0,
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
-use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin};
+use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin, Publication};
 use flotte_config::durability::Ack;
 use flotte_mqtt::QoS;
 use flotte_otlp::Outcome;
@@ -129,7 +129,10 @@ impl Router {
         }
         let enqueue = Enqueue {
             owner: matched.owner.map(|owner| owner.place),
-            message: Some(message.publication(now_ms())),
+            message: Some(Publication {
+                origin: self.queued_origin(message),
+                ..message.publication(now_ms())
+            }),
             publisher: message.publisher.as_bytes().clone(),
             key: message.dedup_key,
             to: None,

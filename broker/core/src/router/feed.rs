@@ -96,6 +96,7 @@ impl Router {
         rules: Option<&Rules>,
         output: &mut Output,
     ) -> io::Result<()> {
+        self.raise_fence(copy);
         let (stage, delivery) = stored.delivery(copy)?;
         let is_lost = delivery.is_none() && stage != Stage::Received;
         let mut delivery = delivery.unwrap_or_else(Delivery::of_nothing);

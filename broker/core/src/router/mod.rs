@@ -112,8 +112,8 @@ pub struct Router {
     /// Publishers that reconnected with messages still in flight. `has_fences` avoids the lock while there are none.
     fences: Mutex<Fences>,
     has_fences: AtomicBool,
-    /// The fences of retained wills. They are apart, so that only retained messages take this lock.
-    will_fences: Mutex<Fences>,
+    /// The fences of retained wills and repeats. They are apart, so that only retained messages take this lock.
+    retained_fences: Mutex<Fences>,
     /// See [`Router::order_topic`]. Unset until the first call.
     announced_topics: OnceLock<RwLock<OrderedTopics>>,
     /// Like `keys`, for members of shared subscriptions.
@@ -166,7 +166,7 @@ impl Router {
             repeats: Repeats::default(),
             stamp_clock: sinks::StampClock::default(),
             fences: Mutex::default(),
-            will_fences: Mutex::default(),
+            retained_fences: Mutex::default(),
             has_fences: AtomicBool::new(false),
             announced_topics: OnceLock::new(),
             shared_keys: Mutex::default(),

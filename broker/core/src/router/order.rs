@@ -2,8 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use flotte_cluster::handle::topic_hash;
-use flotte_cluster::wire::{OrderTopic, Origin};
+use flotte_cluster::fences::{Arrival, FENCED_MS, Fences, publisher_hash};
+use flotte_cluster::handle::{QueuedCopy, topic_hash};
+use flotte_cluster::level::FeatureLevel;
+use flotte_cluster::wire::{OrderTopic, Origin, QueuedOrigin};
 use flotte_mqtt::QoS;
 use metrics::counter;
 
@@ -16,32 +18,69 @@ const FENCES_MAX: usize = 65_536;
 const ALL_TOPICS: u32 = 1;
 
 impl Router {
-    /// Tells whether this node has seen a message from a newer connection of the same publisher, or the will that replaces this one.
+    /// Tells whether this node has seen a message from a newer connection of the same publisher, or one from the outbox that replaces this one.
     /// Ask it before each delivery: such a message is dropped, and must not be acknowledged.
     pub fn is_overtaken(&self, message: &Outgoing) -> bool {
         let Some(origin) = message.origin else {
             return false;
         };
-        let publisher = message.publisher.as_bytes();
-        let follows_will = || {
-            let topic = message.topic.as_str().as_bytes();
-            !(self.will_fences.lock()).admit_retained(publisher, origin, topic, now_ms())
-        };
         // Nearly always, no publisher is fenced.
-        let is_fenced = origin.overtakes || self.has_fences.load(Ordering::Relaxed);
-        let is_overtaken = is_fenced && !self.pass_fence(publisher, origin)
-            || (message.retain || origin.will) && follows_will();
+        if !(origin.overtakes || origin.will || message.retain)
+            && !self.has_fences.load(Ordering::Relaxed)
+        {
+            return false;
+        }
+        let is_overtaken = !self.pass_fences(&Arrival {
+            publisher: &publisher_hash(message.publisher.as_bytes()).to_be_bytes(),
+            origin,
+            topic: message.topic.as_str().as_bytes(),
+            retain: message.retain,
+            version: message.retain_index,
+        });
         if is_overtaken {
             count_abandoned(1);
         }
         is_overtaken
     }
 
-    /// Tells whether a plain QoS 0 message must be ordered, because it could pass one from an earlier connection of its client.
+    /// The origin that an ordered message takes through the queues, if it raises a fence. An older message of its publisher may be on
+    /// a link, and only the subscriber's node sees both ways.
+    #[inline]
+    pub(super) fn queued_origin(&self, message: &Outgoing) -> Option<Box<QueuedOrigin>> {
+        let raises = |origin: &Origin| message.is_ordered && (origin.overtakes || origin.will);
+        let origin = message.origin.filter(raises)?;
+        (self.cluster.feature_level() >= FeatureLevel::FULL_FENCES).then(|| {
+            Box::new(QueuedOrigin {
+                publisher: publisher_hash(message.publisher.as_bytes()),
+                origin: Some(origin),
+                routed_ms: self.cluster.order().now_ms(),
+            })
+        })
+    }
+
+    /// Raises the fence of a message from a queue. Call it before the delivery. The message itself is never refused (P1).
+    #[inline]
+    pub(super) fn raise_fence(&self, copy: &QueuedCopy) {
+        if let Some(stored) = &copy.message
+            && let Some(queued) = stored.origin()
+            && let Some(origin) = queued.origin
+            // A long backlog must not fill the memory with fences that nothing needs.
+            && self.cluster.order().now_ms() < queued.routed_ms + FENCED_MS
+        {
+            self.pass_fences(&Arrival {
+                publisher: &queued.publisher.to_be_bytes(),
+                origin,
+                topic: stored.topic(),
+                retain: stored.retain_index() != 0,
+                version: stored.retain_index(),
+            });
+        }
+    }
+
+    /// Tells whether a direct message must be ordered, because it could pass one from an earlier connection of its client.
     #[inline]
     pub fn follows_ordered(&self, message: &Outgoing, matched: &Matched) -> bool {
         message.route_qos() == QoS::AtMostOnce
-            && !message.retain
             && *matched
                 .follows_ordered
                 .get_or_init(|| self.is_topic_ordered(message, matched))
@@ -54,11 +93,10 @@ impl Router {
         announced
             .write()
             .insert_hashed(&order.client, order.topic, order.shape);
-        let origin = Origin {
-            epoch: order.epoch,
-            ..Origin::default()
+        let passes = |topic| {
+            let key = topic_fence(&order.client, topic);
+            self.with_fences(|fences| fences.admit(&key, order.epoch, false, now_ms()))
         };
-        let passes = |topic| self.pass_fence(&topic_fence(&order.client, topic), origin);
         passes(order.topic) && passes(ALL_TOPICS)
     }
 
@@ -76,25 +114,28 @@ impl Router {
             } else {
                 topic_hash(topic)
             };
-            self.pass_fence(&topic_fence(client, fenced), origin);
+            let key = topic_fence(client, fenced);
+            self.with_fences(|fences| fences.admit(&key, origin.epoch, true, now_ms()));
         }
         let announced = self.announced_topics.get();
-        if announced.is_some_and(|all| all.read().contains(client, topic)) {
-            // This may be a false match, which other nodes do not share.
-            let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-            tokio::spawn(
-                self.cluster
-                    .order()
-                    .order_topic(&message.topic, client, epoch),
-            );
-            return true;
-        }
-        self.cluster.order().was_ordered(&message.topic, client)
+        announced.is_some_and(|all| all.read().contains(client, topic))
+            || self.cluster.order().was_ordered(&message.topic, client)
     }
 
-    fn pass_fence(&self, key: &[u8], origin: Origin) -> bool {
+    fn pass_fences(&self, message: &Arrival<'_>) -> bool {
+        let is_fenced = message.origin.overtakes || self.has_fences.load(Ordering::Relaxed);
+        let is_retained = message.retain || message.origin.will;
+        (!is_fenced || self.with_fences(|fences| fences.admit_origin(message, now_ms())))
+            && (!is_retained
+                || self
+                    .retained_fences
+                    .lock()
+                    .admit_retained(message, now_ms()))
+    }
+
+    fn with_fences(&self, admit: impl FnOnce(&mut Fences) -> bool) -> bool {
         let mut fences = self.fences.lock();
-        let is_admitted = fences.admit_origin(key, origin, now_ms());
+        let is_admitted = admit(&mut fences);
         self.has_fences.store(!fences.is_empty(), Ordering::Relaxed);
         is_admitted
     }

@@ -132,6 +132,7 @@ impl Outgoing {
             slot: 0,
             ordered: self.is_ordered,
             trace: context_of(self).map(Box::new),
+            origin: None,
         }
     }
 }

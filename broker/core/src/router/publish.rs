@@ -4,13 +4,14 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use flotte_cluster::clients::publisher::Links;
 use flotte_cluster::handle::ForwardWaiter;
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::link::{Pushed, SizeClass};
 use flotte_cluster::wire::Forward;
 use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
-use flotte_mqtt::{QoS, Version, codec};
+use flotte_mqtt::{ClientId, QoS, Version, codec};
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -29,6 +30,8 @@ pub struct PublishOutcome {
     pub matched: bool,
     /// The publisher must wait for these: see [`Router::capacity`].
     pub full: Vec<Full>,
+    /// The links that have got the message.
+    pub links: Links,
     /// The message was dropped: see [`Router::is_overtaken`].
     pub is_overtaken: bool,
 }
@@ -141,7 +144,8 @@ impl Router {
         }
         self.deliver_once(message, &matched.targets);
         // These nodes have only durable subscribers, which get QoS 1 and 2 from their session groups.
-        let qos0_nodes = match message.route_qos() {
+        let qos = message.route_qos();
+        let qos0_nodes = match qos {
             QoS::AtMostOnce => &matched.qos0_nodes[..],
             _ => &[],
         };
@@ -153,7 +157,7 @@ impl Router {
                     None => completion.map(|completion| completion as Arc<dyn ForwardWaiter>),
                     Some(routing) => Some(RetainedWaiter::of(routing, completion)),
                 };
-                outcome.note(self.push(*node, forward.clone(), waiter), *node);
+                outcome.note(self.push(*node, forward.clone(), waiter), *node, qos);
             }
         }
         let origin = message.origin;
@@ -161,20 +165,24 @@ impl Router {
         let for_groups = early.unwrap_or(ForGroups { completion, origin });
         self.enqueue_in_groups(message, matched, for_groups, &mut outcome.full);
         for share in &matched.shares {
-            if let Some(group) = share.queue_group(message.route_qos()) {
+            if let Some(group) = share.queue_group(qos) {
                 let full = self.enqueue_shared(message, share, group, for_groups);
                 outcome.full.extend(full);
                 continue;
             }
             if let Some((pushed, node)) = self.publish_to_share(message, share, completion) {
-                outcome.note(pushed, node);
+                outcome.note(pushed, node, qos);
                 // A member's QoS 0 copy gets no acknowledgement, which would end the routing.
                 if let Some(routing) = &message.routing
                     && message.qos == QoS::AtMostOnce
                     && pushed != Pushed::Dropped
                 {
                     let waiter = RetainedWaiter::of(Arc::clone(routing), None);
-                    outcome.note(self.push(node, marker_behind(message), Some(waiter)), node);
+                    outcome.note(
+                        self.push(node, marker_behind(&message.publisher), Some(waiter)),
+                        node,
+                        qos,
+                    );
                 }
             }
         }
@@ -191,16 +199,25 @@ impl Router {
 
     /// Resolves when the matched nodes have the earlier messages of this publisher, or are gone.
     pub fn flush_links_to(&self, matched: &Matched, message: &Outgoing) -> BoxFuture<'static, ()> {
-        let (task, flushed) = oneshot::channel();
-        let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
-        let empty = marker_behind(message);
         let members = matched.shares.iter().flat_map(|share| &share.members);
         let nodes = members
             .map(|(node, _)| node)
             .chain(&matched.nodes)
-            .chain(&matched.qos0_nodes);
-        for node in nodes.filter(|node| node.node != self.cluster().node_id()) {
-            self.push(*node, empty.clone(), Some(waiting(&completion)));
+            .chain(&matched.qos0_nodes)
+            .filter(|node| node.node != self.cluster().node_id());
+        self.flush_nodes(nodes.copied(), &message.publisher)
+    }
+
+    /// Resolves when these nodes have the earlier messages of a publisher, or are gone.
+    pub fn flush_nodes(
+        &self,
+        nodes: impl IntoIterator<Item = NodeRef>,
+        publisher: &ClientId,
+    ) -> BoxFuture<'static, ()> {
+        let (task, flushed) = oneshot::channel();
+        let completion = Completion::new(AckTarget::Task(Mutex::new(Some(task))));
+        for node in nodes {
+            self.push(node, marker_behind(publisher), Some(waiting(&completion)));
         }
         completion.done();
         flushed.map(drop).boxed()
@@ -320,22 +337,21 @@ impl Router {
 }
 
 impl PublishOutcome {
-    fn note(&mut self, pushed: Pushed, node: NodeRef) {
+    fn note(&mut self, pushed: Pushed, node: NodeRef, qos: QoS) {
+        self.links.insert(node.node, qos);
         if let Pushed::Full(class) = pushed {
             self.full.push(Full::Link(node, class));
         }
     }
 }
 
-/// An empty message without a receiver. Its acknowledgement shows that a node has the earlier ones of this publisher and topic.
-fn marker_behind(message: &Outgoing) -> Forward {
+/// An empty message without a receiver. Its acknowledgement shows that a node has the earlier ones of this publisher.
+fn marker_behind(publisher: &ClientId) -> Forward {
     Forward {
-        payload: Bytes::new(),
-        properties: Bytes::new(),
-        all: false,
-        origin: None,
-        trace: None,
-        ..message.forward(now_ms())
+        // The other node needs a valid topic.
+        topic: Bytes::from_static(b"-"),
+        publisher: publisher.as_bytes().clone(),
+        ..Forward::default()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_state::assemblies::PART_BYTES;
-use flotte_cluster_state::meta::retained_memory;
+use flotte_cluster_state::meta::{WillAttempt, retained_memory};
 use flotte_cluster_steps::clients::commands::retain_parts;
 use flotte_cluster_steps::refused::Refused;
 use flotte_cluster_types::level::FeatureLevel;
@@ -64,7 +64,7 @@ fn outcome(node: &Arc<Node>, memory: u64, reply: Proposed) -> BoxFuture<'static,
         let (index, reply) = reply.await?;
         node.meta_applied(index).await;
         let reply = decoded(reply)?;
-        if reply.result() == retain_reply::Result::Quota {
+        if let retain_reply::Result::Quota | retain_reply::Result::OrderedQuota = reply.result() {
             log_refusal(&node, memory);
         }
         Ok((reply.first_index.unwrap_or(index), reply.result()))
@@ -120,13 +120,27 @@ pub fn refuse(
         message.payload.clear();
         message.properties.clear();
     }
+    let refusal = refusal_of(node, &retain);
     let deleted = propose(node, incarnation, retain);
     Box::pin(async move {
-        Ok(match deleted.await? {
-            moved @ (_, retain_reply::Result::Moved) => moved,
-            (index, _) => (index, retain_reply::Result::Quota),
-        })
+        deleted
+            .await
+            .map(|(index, answer)| (index, refusal(answer)))
     })
+}
+
+/// Returns what turns the answer to a deletion into the outcome of the refused message whose place it has taken.
+pub fn refusal_of(
+    node: &Node,
+    retain: &Retain,
+) -> fn(retain_reply::Result) -> retain_reply::Result {
+    use retain_reply::Result::{Moved, Quota};
+    let level = node.meta.read().feature_level();
+    let message = retain.message.as_ref();
+    match message.and_then(|message| WillAttempt::of(retain.outbox_key, message, level)) {
+        Some(_) => WillAttempt::refused,
+        None => |answer| if answer == Moved { Moved } else { Quota },
+    }
 }
 
 /// Tells the cluster if this node's budget has changed, or if its Up came before the feature level that stores the budget.

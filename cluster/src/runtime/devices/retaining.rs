@@ -192,6 +192,7 @@ impl Retaining {
             message.payload.clear();
             message.properties.clear();
         }
+        let refusal = is_refused.then(|| retained::refusal_of(&node, &self.retain));
         let now_ms = node.meta.time().now_ms();
         let (time_ms, size) = (
             node.devices.ends.after_breaks(now_ms),
@@ -231,14 +232,10 @@ impl Retaining {
             let reply = RetainReply::decode(reply).map_err(|_| Refused::NotServing)?;
             reservation.after = reply.usage;
             drop(reservation);
-            if reply.result() == Answer::Quota {
+            if let Answer::Quota | Answer::OrderedQuota = reply.result() {
                 retained::log_refusal(&node, size.memory);
             }
-            let result = if is_refused {
-                Answer::Quota
-            } else {
-                reply.result()
-            };
+            let result = refusal.map_or(reply.result(), |refusal| refusal(reply.result()));
             Ok((device_version(reply.first_index.unwrap_or(index)), result))
         })
     }

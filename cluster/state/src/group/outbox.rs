@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use flotte_cluster_types::level::FeatureLevel;
 use flotte_mqtt::cow_map::CowMap;
-use flotte_proto::{OutboxMessage, ReturnedMessage, ReturnedMessages};
+use flotte_proto::{Origin, OutboxMessage, ReturnedMessage, ReturnedMessages};
 use prost::Message;
 
 use crate::assemblies::PART_BYTES;
@@ -20,6 +20,22 @@ pub struct OutboxEntry {
     pub message: OutboxMessage,
     /// Set if the leader must not publish the message yet.
     pub held: Option<Held>,
+}
+
+impl OutboxEntry {
+    /// The origin that raises the fences of a retained will or a QoS 2 publish.
+    pub fn origin(&self) -> Option<Origin> {
+        let (will, publish) = (self.message.epoch, self.message.publish_epoch);
+        let is_repeat = publish > 0;
+        (will > 0 || is_repeat).then(|| Origin {
+            epoch: will.max(publish),
+            will: !is_repeat,
+            repeat: is_repeat,
+            overtakes: is_repeat,
+            by_topic: is_repeat,
+            ..Origin::default()
+        })
+    }
 }
 
 /// Why the leader does not publish a message yet.

@@ -2,16 +2,10 @@
 //! such messages must be *ordered* (P6). A client that keeps to one way pays nothing.
 
 use flotte_proto::retain_reply::Result as Outcome;
-use flotte_proto::{MixedTopicsRecord, OutboxKey, RetainedMessage};
+use flotte_proto::{MixedTopicsRecord, RetainedMessage};
 
 use super::Retained;
 use crate::client_topics::ClientTopics;
-use crate::outbox_keys::OutboxKeys;
-
-/// With this bit in its group id, a key records the way of a will, in the place of a log index.
-const WAY_KEYS: u32 = 1 << 28;
-const DIRECT: u64 = 1;
-const ORDERED: u64 = 2;
 
 type Pairs = ClientTopics<4_096>;
 
@@ -46,26 +40,6 @@ impl MixedTopics {
             pairs.insert(&message.publisher, &message.topic);
         }
         is_mixed
-    }
-
-    /// Returns whether a message with a key is ordered. The repeat of a QoS 0 will must take the way of its first attempt, because
-    /// only the destinations on that way know its key. Returns `None` if that will is finished, so that its way is forgotten.
-    pub fn keep_way(
-        keys: &mut OutboxKeys,
-        key: &OutboxKey,
-        message: &RetainedMessage,
-    ) -> Option<bool> {
-        if message.qos > 0 {
-            return Some(message.ordered);
-        }
-        (!keys.is_finished(key)).then_some(())?;
-        let way = OutboxKey {
-            group: key.group | WAY_KEYS,
-            ..*key
-        };
-        // Only the first attempt sets it.
-        keys.insert_at(&way, if message.ordered { ORDERED } else { DIRECT });
-        Some(keys.index_of(&way) == Some(ORDERED))
     }
 
     /// Tells whether a message must be ordered if its topic has no message of its client.
@@ -163,34 +137,6 @@ mod tests {
         online.ordered = topics.handle_retain(&online, None);
         let former = Retained::new(&online, 1, 1);
         assert!(topics.handle_retain(&message("a", 0, "offline"), former.as_ref()));
-    }
-
-    #[test]
-    fn the_repeat_of_a_qos_0_will_takes_the_way_of_its_first_attempt() {
-        let mut keys = OutboxKeys::default();
-        let mut attempt = |key, floor, ordered| {
-            let key = OutboxKey {
-                group: 1,
-                key,
-                floor,
-            };
-            let will = RetainedMessage {
-                ordered,
-                ..message("a", 0, "offline")
-            };
-            let way = MixedTopics::keep_way(&mut keys, &key, &will);
-            keys.insert(&key);
-            way
-        };
-        assert_eq!(
-            [attempt(1, 1, false), attempt(1, 1, true)],
-            [Some(false); 2]
-        );
-        assert_eq!([attempt(2, 1, true), attempt(2, 1, false)], [Some(true); 2]);
-        assert_eq!(
-            [attempt(3, 3, true), attempt(2, 1, true)],
-            [Some(true), None]
-        );
     }
 
     #[test]

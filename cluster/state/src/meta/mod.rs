@@ -30,6 +30,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod users;
+mod will_attempt;
 
 pub use admission::OLDER_COPY;
 pub use ban::{Ban, BanTarget, IpNetwork};
@@ -49,3 +50,4 @@ pub use shares::{QueueRoute, ShareMembers, ShareTarget};
 pub use state::{Effects, MetaState, UnknownEntry};
 #[cfg(any(test, feature = "testing"))]
 pub use testing::{a_founded_machine, a_founding_entry};
+pub use will_attempt::WillAttempt;

@@ -12,6 +12,8 @@ use super::mixed_topics::MixedTopics;
 use super::retained::{Retained, RetainedLimits};
 use super::retained_budget::retained_memory;
 use super::state::MetaState;
+use super::will_attempt::WillAttempt;
+use crate::fences::Arrival;
 
 impl MetaState {
     /// Appends a part of a large payload. If there is no capacity for the message, its first part is rejected.
@@ -81,47 +83,60 @@ impl MetaState {
         if !self.devices.admit(topic.as_str()) {
             return Ok(reply(retain_reply::Result::Moved));
         }
-        let now = self.time_ms;
-        let is_late = |origin| {
-            !(self.fences).admit_message(&message.publisher, origin, Some(&message.topic), now)
+        let key = retain.outbox_key;
+        let first_index = key.and_then(|key| self.outbox_keys.index_of(&key));
+        let will = WillAttempt::of(key, &message, self.level);
+        let result = will
+            .and_then(|will| will.recall(&self.outbox_keys))
+            .unwrap_or_else(|| {
+                let (outcome, is_mixed) = self.try_retain(&topic, message, &retain, assembled);
+                let outcome = MixedTopics::outcome(outcome, is_mixed);
+                will.map_or(outcome, |will| {
+                    will.remember(&mut self.outbox_keys, outcome, is_mixed)
+                })
+            });
+        let reply = RetainReply {
+            result: result.into(),
+            first_index: first_index.filter(|_| result != retain_reply::Result::Overtaken),
+            ..RetainReply::default()
         };
-        if retain.origin.is_some_and(is_late) {
-            return Ok(reply(retain_reply::Result::Overtaken));
-        }
+        Ok(reply.encode_to_vec().into())
+    }
+
+    /// Returns the outcome, and whether the message is ordered.
+    fn try_retain(
+        &mut self,
+        topic: &TopicName,
+        mut message: RetainedMessage,
+        retain: &Retain,
+        is_assembled: bool,
+    ) -> (retain_reply::Result, bool) {
+        let now = self.time_ms;
+        let is_late =
+            |origin| !(self.fences).admit_message(&Arrival::to_store(&message, origin), now);
         // The key stays unused. Otherwise a repeat could count as stored.
-        if self.will_yields(&topic, &message.publisher, retain.ended_index) {
-            return Ok(reply(retain_reply::Result::Overtaken));
+        if retain.origin.is_some_and(is_late)
+            || self.will_yields(topic, &message.publisher, retain.ended_index)
+        {
+            return (retain_reply::Result::Overtaken, false);
         }
         message.held_will = retain.ended_index > 0;
-        let is_steady = self.level >= FeatureLevel::STEADY_ORDER;
-        message.ordered &= is_steady;
+        message.ordered &= self.level >= FeatureLevel::STEADY_ORDER;
         message.ordered = self.level >= FeatureLevel::ORDERED_MESSAGES
             && self
                 .mixed_topics
-                .handle_retain(&message, self.retained.tree().get(&topic));
-        let way = match retain.outbox_key.filter(|_| is_steady) {
-            Some(key) => MixedTopics::keep_way(&mut self.outbox_keys, &key, &message),
-            None => Some(message.ordered),
-        };
-        let Some(is_mixed) = way else {
-            return Ok(reply(retain_reply::Result::Finished));
-        };
+                .handle_retain(&message, self.retained.tree().get(topic));
+        let is_mixed = message.ordered;
         let index = self.index * u64::from(self.level >= FeatureLevel::STABLE_VERSIONS);
-        if let Some(key) = retain.outbox_key.take()
-            && !self.outbox_keys.insert_at(&key, index)
-        {
-            let stored = RetainReply {
-                result: MixedTopics::outcome(retain_reply::Result::Stored, is_mixed).into(),
-                first_index: self.outbox_keys.index_of(&key),
-                ..RetainReply::default()
-            };
-            return Ok(stored.encode_to_vec().into());
-        }
-        Ok(reply(if assembled {
-            MixedTopics::outcome(self.store_retained(&topic, message, &retain), is_mixed)
+        let is_repeat = |key| !self.outbox_keys.insert_at(&key, index);
+        let outcome = if retain.outbox_key.is_some_and(is_repeat) {
+            retain_reply::Result::Stored
+        } else if is_assembled {
+            self.store_retained(topic, message, retain)
         } else {
-            self.refuse_retained(&topic, &retain)
-        }))
+            self.refuse_retained(topic, retain)
+        };
+        (outcome, is_mixed)
     }
 
     fn store_retained(

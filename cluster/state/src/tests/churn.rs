@@ -67,6 +67,8 @@ fn retain(rng: &mut StdRng) -> Retain {
             will: rng.random_bool(0.2),
             early: rng.random_bool(0.2),
             overtakes_early: rng.random_bool(0.5),
+            by_topic: rng.random_bool(0.3),
+            repeat: rng.random_bool(0.1),
         }),
         ..Default::default()
     }

@@ -15,7 +15,7 @@ use flotte_mqtt::property::Property;
 use flotte_mqtt::reason::ReasonCode;
 use flotte_mqtt::{PacketType, Version, codec};
 use flotte_transport::LayerError;
-use futures::future::{BoxFuture, FutureExt, OptionFuture};
+use futures::future::{BoxFuture, FutureExt, OptionFuture, join};
 use metrics::counter;
 use tokio::task::JoinHandle;
 use tracing::{Instrument as _, debug};
@@ -95,7 +95,7 @@ impl Connection {
         }
         let (in_flight, orphans) = self.end_publishes(&end);
         if !in_flight.is_settled(Scope::Handover) {
-            let enqueued = self.enqueued(in_flight.unflushed, orphans.clone());
+            let enqueued = self.handed_over(&in_flight, orphans.clone());
             let routed = orphans.clone().map(|all| all.map(drop).boxed());
             let client = self.session.client.as_bytes().clone();
             shared
@@ -139,7 +139,9 @@ impl Connection {
         );
         let in_flight = InFlight {
             has_orphans: orphans.is_some(),
-            is_recent: self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
+            is_repeated: self.session.is_resumable(),
+            is_recent: *end == End::TakenOver
+                || self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
             is_uncommitted: !is_committed
                 || !self.session.inbound().lock().is_settled()
                 || shared
@@ -165,11 +167,33 @@ impl Connection {
         let routings = router.cluster().order().routings_of(&client);
         Box::pin(async move {
             if let Some(orphans) = orphans {
-                groups.add(orphans.await);
+                groups.add(orphans.await.0);
             }
             let _ = flush_groups(groups, router, client).await;
             OptionFuture::from(routings).await;
         })
+    }
+
+    /// Like [`Connection::enqueued`], and the other nodes have all that is on the links. Fences would drop what is still there.
+    fn handed_over(
+        &self,
+        in_flight: &InFlight,
+        orphans: Option<Orphans>,
+    ) -> BoxFuture<'static, ()> {
+        let enqueued = self.enqueued(in_flight.unflushed, orphans.clone());
+        let (router, client) = (
+            self.worker.shared.router.clone(),
+            self.session.client.clone(),
+        );
+        let mut links = in_flight.links;
+        let crossed = async move {
+            if let Some(orphans) = orphans {
+                links.add(orphans.await.1);
+            }
+            let nodes = router.cluster().order().ends_of(links);
+            router.flush_nodes(nodes, &client).await;
+        };
+        join(enqueued, crossed).map(drop).boxed()
     }
 
     /// `reason` is for the presence event.

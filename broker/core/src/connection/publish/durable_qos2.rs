@@ -4,18 +4,17 @@
 use std::sync::Arc;
 
 use flotte_cluster::clients::publisher::Qos2Committed;
-use flotte_cluster::handle::{Cluster, Progress, PublishAttempt, Refused, StoredPublish};
+use flotte_cluster::handle::{Progress, PublishAttempt, Refused, StoredPublish};
 use flotte_cluster::wire::{OutboxMessage, Retain};
 use flotte_mqtt::QoS;
 use flotte_mqtt::packet::Publish;
 use flotte_mqtt::property::Property;
 use flotte_otlp::{Outcome, Store};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt, OptionFuture, TryFutureExt};
 
 use crate::connection::Client;
 use crate::router::{Outgoing, encode_properties};
-use crate::session::{Durable, now_ms};
+use crate::session::{Session, now_ms};
 
 /// Frees the packet id of a new QoS 2 message, if a recovered or restored session still holds that id. The session has missed
 /// its PUBREL, as does a bridge whose remote broker has lost its session. A repeat would have the DUP flag [MQTT-3.3.1-1], so
@@ -40,44 +39,49 @@ pub(super) fn free_stale_id(client: Client<'_>, publish: &Publish) {
     }
 }
 
-/// Commits a QoS 2 publish of a durable session, and then `retain`.
+/// Commits a QoS 2 publish of a durable session, and then `retain`. With that, it begins at the first poll.
 pub(super) fn commit(
     client: Client<'_>,
-    stored: &Durable,
     message: &Outgoing,
     attempt: PublishAttempt,
     retain: Option<Retain>,
 ) -> BoxFuture<'static, Result<Qos2Committed, Refused>> {
-    let shared = &client.worker.shared;
-    let progress = Arc::clone(client.session) as Arc<dyn Progress>;
+    let (shared, session) = (&client.worker.shared, Arc::clone(client.session));
     let span = shared.router.tracer().commit(message, Store::Qos2);
     let outgoing = outbox_message_of(message);
-    let proposal = stored
-        .session()
-        .store_publish(attempt, outgoing, Arc::clone(&progress));
-    let commit = finish(shared.cluster().clone(), proposal, retain, progress).boxed();
-    span.until(commit, Outcome::of_commit)
+    let Some(retain) = retain else {
+        let retained = None;
+        let commit = store(&session, attempt, outgoing)
+            .map_ok(move |stored| Qos2Committed { stored, retained });
+        return span.until(commit.boxed(), Outcome::of_commit);
+    };
+    let cluster = shared.cluster().clone();
+    let commit = async move {
+        let stored = store(&session, attempt, outgoing).await?;
+        let retain = stored.key().map(|key| {
+            let outbox_key = Some(key);
+            cluster.retained().retain(
+                Retain {
+                    outbox_key,
+                    ..retain
+                },
+                Some(session),
+            )
+        });
+        let retained = OptionFuture::from(retain).await.transpose()?;
+        Ok(Qos2Committed { stored, retained })
+    };
+    span.until(commit.boxed(), Outcome::of_commit)
 }
 
-async fn finish(
-    cluster: Cluster,
-    proposal: BoxFuture<'static, Result<StoredPublish, Refused>>,
-    retain: Option<Retain>,
-    progress: Arc<dyn Progress>,
-) -> Result<Qos2Committed, Refused> {
-    let stored = proposal.await?;
-    let key = stored.key();
-    let retained = match retain {
-        Some(retain) if key.is_some() => {
-            let retain = Retain {
-                outbox_key: key,
-                ..retain
-            };
-            Some(cluster.retained().retain(retain, Some(progress)).await?)
-        }
-        _ => None,
-    };
-    Ok(Qos2Committed { stored, retained })
+fn store(
+    session: &Arc<Session>,
+    attempt: PublishAttempt,
+    message: OutboxMessage,
+) -> BoxFuture<'static, Result<StoredPublish, Refused>> {
+    let stored = session.stored().expect("the session is durable");
+    let progress = Arc::clone(session) as Arc<dyn Progress>;
+    stored.session().store_publish(attempt, message, progress)
 }
 
 /// Converts a message to the form that the cluster publishes if this node fails.
@@ -100,6 +104,7 @@ fn outbox_message_of(message: &Outgoing) -> OutboxMessage {
         ended_index: 0,
         ended_ms: 0,
         epoch: 0,
+        publish_epoch: 0,
         user: message.user.as_deref().map(Into::into),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use flotte_cluster::clients::publisher::limits::SILENT_GROUP_MAX;
-use flotte_cluster::clients::publisher::{Done, Driver, Groups, Match, Routed, Unrouted};
+use flotte_cluster::clients::publisher::{Done, Driver, Groups, Links, Match, Routed, Unrouted};
 use flotte_cluster::id::NodeRef;
 use flotte_mqtt::Version;
 use flotte_otlp::{Outcome, Span};
@@ -27,8 +27,8 @@ const BYTES_MAX: usize = 64 << 20;
 /// How often the task looks for publishes that wait for a silent session group.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Resolves when the waiting publishes of a closed connection are routed, to the session groups that got them.
-pub(in crate::connection) type Orphans = Shared<BoxFuture<'static, Groups>>;
+/// Resolves when the waiting publishes of a closed connection are routed, to the session groups and links that got them.
+pub(in crate::connection) type Orphans = Shared<BoxFuture<'static, (Groups, Links)>>;
 
 /// A worker's current usage of these limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -89,20 +89,24 @@ pub(in crate::connection) fn route_later(
     let (worker, me) = (Rc::clone(worker), worker.shared.cluster().me());
     let task = tokio::task::spawn_local(async move {
         let mut driver = Orphaned { worker, version };
-        let groups = driver.route_all(publisher, me).await;
+        let unflushed = driver.route_all(publisher, me).await;
         driver
             .worker
             .orphans
             .update(|orphans| orphans.without(bytes));
         driver.worker.shared.closing.fetch_sub(1, Ordering::AcqRel);
-        groups
+        unflushed
     });
     Some(task.map(Result::unwrap_or_default).boxed().shared())
 }
 
 impl Orphaned {
     /// `me` is the incarnation that has proposed the commits.
-    async fn route_all(&mut self, mut publisher: Publisher, me: Option<NodeRef>) -> Groups {
+    async fn route_all(
+        &mut self,
+        mut publisher: Publisher,
+        me: Option<NodeRef>,
+    ) -> (Groups, Links) {
         let (cluster, began) = (self.worker.shared.cluster().clone(), Instant::now());
         while !publisher.is_empty() {
             let ready = poll_fn(|cx| poll_ready(&mut publisher, cx));
@@ -121,7 +125,7 @@ impl Orphaned {
             }
             self.route_first(&mut publisher);
         }
-        publisher.unflushed()
+        (publisher.unflushed(), publisher.links())
     }
 
     /// Routes the retained messages that wait for a silent session group. The proposer bounds their number. The group will still store
@@ -167,11 +171,15 @@ impl Driver for Orphaned {
     fn route(&mut self, publish: Incoming, matched: Matched) -> Routed {
         let (shared, mut message) = (&self.worker.shared, publish.message);
         let span = Span::detach(&mut message.content);
-        let is_matched = shared.router.route(&message, &matched, None).matched;
-        span.end(Outcome::of_routing(is_matched));
+        let outcome = shared.router.route(&message, &matched, None);
+        span.end(Outcome::of_routing(outcome.matched));
         flush_dirty(shared.cluster().lease());
         let groups = matched.storing_groups(message.route_qos()).collect();
-        Routed { groups, is_matched }
+        Routed {
+            groups,
+            links: outcome.links,
+            is_matched: outcome.matched,
+        }
     }
 
     fn finish(&mut self, publish: Incoming, why: Unrouted) {

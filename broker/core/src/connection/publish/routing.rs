@@ -94,8 +94,11 @@ impl Driver for Routing<'_> {
                     .complete(ticket, reason.unwrap_or(ReasonCode::Success));
             }
         }
-        let is_matched = outcome.matched;
-        Routed { groups, is_matched }
+        Routed {
+            groups,
+            links: outcome.links,
+            is_matched: outcome.matched,
+        }
     }
 
     fn finish(&mut self, publish: Incoming, why: Unrouted) {
@@ -170,7 +173,7 @@ impl Committer for Routing<'_> {
                 .zip(publish.attempt)
                 .expect("QoS 2 has a packet id");
             let retain = message.retain.then(|| retain_command(message, refusal));
-            let commit = durable_qos2::commit(client, stored, message, attempt, retain);
+            let commit = durable_qos2::commit(client, message, attempt, retain);
             if let Some(capacity) = stored.session().capacity() {
                 self.await_capacity(capacity);
             }

@@ -242,6 +242,7 @@ impl Router {
             jobs.has_worked |= window.jobs < std::mem::replace(&mut jobs.open, window.jobs);
             if let Some((key, Job { copy, .. })) = jobs.intake.poll_job(window, now) {
                 jobs.allowance.handle_take();
+                self.raise_fence(&copy.copy);
                 let is_ordered = copy
                     .copy
                     .message

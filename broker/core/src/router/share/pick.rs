@@ -227,6 +227,7 @@ impl Router {
         leg: Leg,
     ) -> Option<SizeClass> {
         let mut message = pick.message.publication(now_ms());
+        message.origin = self.queued_origin(&pick.message);
         if self.strategy == Strategy::HashClient
             && self.cluster().feature_level() >= FeatureLevel::ORDERED_MESSAGES
         {

@@ -146,6 +146,7 @@ fn stored(
         expiry_ms: None,
         retain_index: QUEUED_INDEX * u64::from(message.was_retained),
         trace: None,
+        origin: None,
         slot: message.slot * u32::from(has_flags),
         ordered: message.ordered && has_flags,
     };

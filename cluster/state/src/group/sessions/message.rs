@@ -11,7 +11,7 @@ use flotte_mqtt::property::{Context, Properties};
 use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicName;
 use flotte_mqtt::{ByteStr, ClientId, QoS, Version, codec};
-use flotte_proto::{BackupMessage, Publication, TraceContext};
+use flotte_proto::{BackupMessage, Publication, QueuedOrigin};
 use parking_lot::Mutex;
 use prost::Message as _;
 
@@ -38,7 +38,7 @@ const LOST: &[u8] = &[0xFF];
 /// An application message as a group stores it. Its content never changes.
 #[derive(Debug)]
 pub struct Stored {
-    /// Topic, properties, trace context and payload, concatenated. They are copied, because a slice would keep the whole log
+    /// Topic, properties, notes and payload, concatenated. They are copied, because a slice would keep the whole log
     /// entry in memory.
     data: Bytes,
     /// A payload that is not in `data`.
@@ -46,8 +46,9 @@ pub struct Stored {
     size: Counted,
     topic_bytes: u32,
     properties_bytes: u32,
-    /// 0 unless the message is traced. No limit counts these bytes, because replicas of older versions lack them.
-    trace_bytes: u8,
+    /// The notes are the trace context and the origin, and most messages have neither. No limit counts these bytes, because replicas
+    /// of older versions lack them.
+    notes_bytes: u8,
     flags: Flags,
     /// How many queues hold the message. The count of the `Arc` cannot tell that, because snapshots and senders may keep the
     /// message alive for longer.
@@ -169,9 +170,8 @@ impl Stored {
         };
         let apart = apart.map(Box::new);
         let inside = if apart.is_some() { &[] } else { &payload[..] };
-        let trace = publication.trace.as_deref();
-        let trace = trace.map_or_else(Vec::new, TraceContext::encode_to_vec);
-        let parts = [&topic[..], &properties[..], &trace[..], inside];
+        let notes = notes_of(publication);
+        let parts = [&topic[..], &properties[..], &notes[..], inside];
         let mut data = BytesMut::with_capacity(parts.iter().map(|part| part.len()).sum());
         parts.iter().for_each(|part| data.extend_from_slice(part));
         Self {
@@ -180,7 +180,7 @@ impl Stored {
             size: files.count(Self::bytes_of(publication)),
             topic_bytes: topic.len() as u32,
             properties_bytes: properties.len() as u32,
-            trace_bytes: trace.len() as u8,
+            notes_bytes: notes.len() as u8,
             flags: Flags::of(publication),
             holders: AtomicU32::new(0),
             mark: AtomicU8::new(0),
@@ -206,7 +206,7 @@ impl Stored {
     }
 
     pub fn payload_bytes(&self) -> usize {
-        self.held_bytes() as usize - COPY_BYTES - self.trace_at()
+        self.held_bytes() as usize - COPY_BYTES - self.notes_at()
     }
 
     /// The size of its PUBLISH in MQTT 5.0, or `None` if it cannot be decoded. It reads no file.
@@ -216,7 +216,7 @@ impl Stored {
         qos: QoS,
         subscription_id: u32,
     ) -> Option<usize> {
-        let mut properties = self.data.slice(self.topic_bytes as usize..self.trace_at());
+        let mut properties = self.data.slice(self.topic_bytes as usize..self.notes_at());
         let id = (subscription_id != 0).then_some(subscription_id);
         let parts = PublishParts {
             dup: false,
@@ -240,28 +240,33 @@ impl Stored {
     /// Like `publication`, with only a range within the payload.
     pub fn publication_part(&self, range: Range<usize>) -> io::Result<Publication> {
         let topic_end = self.topic_bytes as usize;
+        let (trace, origin) = self
+            .notes()
+            .map(|all| (all.trace, all.origin))
+            .unwrap_or_default();
         Ok(Publication {
             topic: self.data.slice(..topic_end),
             qos: self.flags.qos().into(),
             retain: self.flags.retain(),
-            properties: self.data.slice(topic_end..self.trace_at()),
+            properties: self.data.slice(topic_end..self.notes_at()),
             payload: self.payload_part(range)?,
             expiry_ms: None,
             retain_index: self.retain_index,
             slot: self.slot(),
             ordered: self.is_ordered(),
-            trace: self.trace().map(Box::new),
+            trace,
+            origin,
         })
     }
 
     /// Returns the message for a backup without its payload, and the size of the payload.
     pub(super) fn backup_head(&self) -> (BackupMessage, usize) {
-        let (topic_end, trace_at) = (self.topic_bytes as usize, self.trace_at());
+        let (topic_end, notes_at) = (self.topic_bytes as usize, self.notes_at());
         let head = BackupMessage {
             topic: self.data.slice(..topic_end),
             qos: self.flags.qos().into(),
             retain: self.flags.retain(),
-            properties: self.data.slice(topic_end..trace_at),
+            properties: self.data.slice(topic_end..notes_at),
             expires_at_ms: self.expires_at_ms,
             since_ms: self.since_ms,
             was_retained: self.retain_index != 0,
@@ -282,19 +287,25 @@ impl Stored {
         }
     }
 
-    fn trace_at(&self) -> usize {
+    fn notes_at(&self) -> usize {
         self.topic_bytes as usize + self.properties_bytes as usize
     }
 
     fn payload_at(&self) -> usize {
-        self.trace_at() + usize::from(self.trace_bytes)
+        self.notes_at() + usize::from(self.notes_bytes)
     }
 
-    fn trace(&self) -> Option<TraceContext> {
-        if self.trace_bytes == 0 {
+    fn notes(&self) -> Option<Publication> {
+        if self.notes_bytes == 0 {
             return None;
         }
-        TraceContext::decode(&self.data[self.trace_at()..self.payload_at()]).ok()
+        Publication::decode(&self.data[self.notes_at()..self.payload_at()]).ok()
+    }
+
+    /// The origin of an ordered message that raises a fence at its subscriber's node.
+    pub fn origin(&self) -> Option<QueuedOrigin> {
+        self.is_ordered().then_some(())?;
+        self.notes()?.origin.map(|origin| *origin)
     }
 
     /// Moves the payload out of a nearly empty file; the caller has already read it. Otherwise a few messages for an offline
@@ -317,7 +328,7 @@ impl Stored {
         };
         Ok((
             self.data.slice(..topic_end),
-            self.data.slice(topic_end..self.trace_at()),
+            self.data.slice(topic_end..self.notes_at()),
             payload,
         ))
     }
@@ -341,7 +352,7 @@ impl Stored {
         self.flags.slot()
     }
 
-    pub(super) fn topic(&self) -> &[u8] {
+    pub fn topic(&self) -> &[u8] {
         &self.data[..self.topic_bytes as usize]
     }
 
@@ -361,7 +372,7 @@ impl Stored {
     }
 
     pub fn is_lost(&self) -> bool {
-        self.data[self.topic_bytes as usize..self.trace_at()] == *LOST
+        self.data[self.topic_bytes as usize..self.notes_at()] == *LOST
     }
 
     pub fn is_expired(&self, now_ms: u64) -> bool {
@@ -436,7 +447,7 @@ impl Stored {
 
     /// Like `held_bytes`, but a payload counts only as far as it cannot go into a file. It is the same on all replicas.
     pub(super) fn resident_bytes(&self) -> u64 {
-        let head = (COPY_BYTES + self.trace_at()) as u64;
+        let head = (COPY_BYTES + self.notes_at()) as u64;
         self.held_bytes().min(head + PAYLOAD_BYTES_MIN as u64)
     }
 
@@ -504,8 +515,8 @@ impl Stored {
         expires_at_ms: impl FnOnce(u64) -> u64,
     ) -> Option<Arc<Message>> {
         let mut properties = Properties::decode(&mut properties, Context::Publish).ok()?;
-        if let Some(trace) = self.trace() {
-            properties.attach(Arc::new(trace));
+        if let Some(trace) = self.notes().and_then(|notes| notes.trace) {
+            properties.attach(Arc::new(*trace));
         }
         Some(Arc::new(Message {
             topic: TopicName::parse(ByteStr::try_from(topic).ok()?).ok()?,
@@ -519,4 +530,17 @@ impl Stored {
             expires_at_ms: (self.expires_at_ms != 0).then(|| expires_at_ms(self.expires_at_ms)),
         }))
     }
+}
+
+/// Encodes the fields that few messages have.
+fn notes_of(publication: &Publication) -> Vec<u8> {
+    if publication.trace.is_none() && publication.origin.is_none() {
+        return Vec::new();
+    }
+    let notes = Publication {
+        trace: publication.trace.clone(),
+        origin: publication.origin.clone(),
+        ..Publication::default()
+    };
+    notes.encode_to_vec()
 }

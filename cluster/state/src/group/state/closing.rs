@@ -79,6 +79,8 @@ impl GroupState {
                 self.await_report(&client);
                 self.sessions.heard(Some(number), epoch, Some(u64::MAX));
                 self.sessions.disconnect(number, None);
+            }
+            if client.session.is_some() || self.sessions.level >= FeatureLevel::FULL_FENCES {
                 // Some nodes may not know yet that the owner is gone, and may still accept its messages.
                 client.unsettled_until_ms = self.time_ms + FENCED_MS;
             }

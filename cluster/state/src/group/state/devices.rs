@@ -10,8 +10,11 @@ use flotte_proto::{
 };
 
 use super::{Effects, GroupState};
+use crate::fences::Arrival;
 use crate::group::sessions::parse;
-use crate::meta::{MixedTopics, Retained, RetainedSet, is_ordinary_update, parse_topic};
+use crate::meta::{
+    MixedTopics, Retained, RetainedSet, WillAttempt, is_ordinary_update, parse_topic,
+};
 
 /// One entry removes at most this many expired messages, so that apply stays fast.
 pub(super) const EXPIRED_MAX: usize = 4_096;
@@ -77,7 +80,7 @@ impl GroupState {
         }
     }
 
-    /// Returns `None` if the message is late, or its parts are gone.
+    /// Returns `None` if the parts of the message are gone.
     fn try_retain(&mut self, from: NodeId, mut command: DeviceRetain) -> Option<Outcome> {
         if self.sessions.level >= FeatureLevel::PATTERN_MOVES {
             self.adoption.handle_meta_time(command.time_ms);
@@ -90,13 +93,29 @@ impl GroupState {
         (message.properties, message.payload) =
             self.assembled(from, command.assembled, message.properties, message.payload)?;
         let topic = parse_topic(message.topic.clone()).ok()?;
+        let will = WillAttempt::of(retain.outbox_key, &message, self.sessions.level);
+        if let Some(outcome) = will.and_then(|will| will.recall(&self.retained_keys)) {
+            return Some(outcome);
+        }
+        let (outcome, is_mixed) = self
+            .admit_retained(&topic, message, &retain, &command)
+            .unwrap_or((Outcome::Overtaken, false));
+        let outcome = MixedTopics::outcome(outcome, is_mixed);
+        Some(will.map_or(outcome, |will| {
+            will.remember(&mut self.retained_keys, outcome, is_mixed)
+        }))
+    }
+
+    /// Returns the outcome, and whether the message is ordered. Returns `None` if it is late, or yields.
+    fn admit_retained(
+        &mut self,
+        topic: &TopicName,
+        mut message: RetainedMessage,
+        retain: &Retain,
+        command: &DeviceRetain,
+    ) -> Option<(Outcome, bool)> {
         if let Some(origin) = retain.origin
-            && !(self.fences).admit_message(
-                &message.publisher,
-                origin,
-                Some(&message.topic),
-                self.time_ms,
-            )
+            && !(self.fences).admit_message(&Arrival::to_store(&message, origin), self.time_ms)
         {
             return None;
         }
@@ -106,22 +125,15 @@ impl GroupState {
         let yields =
             |stored| device_will_yields(stored, &message.publisher, ended_index, retain.ended_ms);
         // The key stays unused. Otherwise a repeat could count as stored.
-        if message.held_will && self.retained.tree().get(&topic).is_some_and(yields) {
+        if message.held_will && self.retained.tree().get(topic).is_some_and(yields) {
             return None;
         }
-        let former = self.retained.tree().get(&topic);
-        let is_steady = self.sessions.level >= FeatureLevel::STEADY_ORDER;
-        message.ordered &= is_steady;
+        let former = self.retained.tree().get(topic);
+        message.ordered &= self.sessions.level >= FeatureLevel::STEADY_ORDER;
         message.ordered = self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
             && self.mixed_topics.handle_retain(&message, former)
             || command.was_mixed && former.is_none_or(|one| one.publisher() != message.publisher);
-        let way = match retain.outbox_key.filter(|_| is_steady) {
-            Some(key) => MixedTopics::keep_way(&mut self.retained_keys, &key, &message),
-            None => Some(message.ordered),
-        };
-        let Some(is_mixed) = way else {
-            return Some(Outcome::Finished);
-        };
+        let is_mixed = message.ordered;
         // A will gets no `OrderTopic`.
         if is_mixed && retain.outbox_key.is_some() {
             self.ordered_topics
@@ -130,9 +142,9 @@ impl GroupState {
         let index = self.index * u64::from(self.sessions.level >= FeatureLevel::STABLE_VERSIONS);
         // These keys are apart from those of Enqueue, because a retained will carries the same key in both commands.
         if (retain.outbox_key).is_some_and(|key| !self.retained_keys.insert_at(&key, index)) {
-            return Some(MixedTopics::outcome(Outcome::Stored, is_mixed));
+            return Some((Outcome::Stored, is_mixed));
         }
-        let outcome = self.store_retained(&topic, message, &retain, &command);
+        let outcome = self.store_retained(topic, message, retain, command);
         // A later subscriber gets the message by its replay.
         let is_unmatched = outcome != Outcome::Quota && !self.sessions.has_match(topic.as_str());
         let outcome = if is_unmatched {
@@ -140,7 +152,7 @@ impl GroupState {
         } else {
             outcome
         };
-        Some(MixedTopics::outcome(outcome, is_mixed))
+        Some((outcome, is_mixed))
     }
 
     fn store_retained(

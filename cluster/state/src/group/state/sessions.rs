@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotte_cluster_process::task::step_over;
 use flotte_cluster_sink_catalog::LaneId;
 use flotte_cluster_types::id::NodeId;
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{
     Addressee, DropExpired, Enqueue, EnqueueReply, GroupWants, Publication, QueueRule,
     RefusePublish, RefusePublishReply, Release, ReleaseReply, ReplayStep, Settle, SettleReply,
@@ -13,6 +14,7 @@ use flotte_proto::{
 };
 
 use super::{Effects, GroupState, end_due};
+use crate::fences::Arrival;
 use crate::group::EndCause;
 use crate::group::clients::Client;
 use crate::group::outbox::{Held, OutboxEntry};
@@ -123,9 +125,16 @@ impl GroupState {
             return unmatched();
         }
         let now = self.time_ms;
-        let is_will = origin.is_some_and(|origin| origin.will);
-        let retained = (message.retain || is_will).then_some(&message.topic[..]);
-        let is_late = |origin| !self.fences.admit_message(&publisher, origin, retained, now);
+        let is_late = |origin| {
+            let arrival = Arrival {
+                publisher: &publisher,
+                origin,
+                topic: &message.topic,
+                retain: message.retain,
+                version: message.retain_index,
+            };
+            !self.fences.admit_message(&arrival, now)
+        };
         if origin.is_some_and(is_late) {
             return overtaken();
         }
@@ -337,7 +346,8 @@ impl GroupState {
                 self.assembled(from, store.assembled, message.properties, message.payload)?;
             Some(message)
         });
-        let (Some(number), Some(message)) = (self.session_of(&store.client, store.epoch), message)
+        let (Some(number), Some(mut message)) =
+            (self.session_of(&store.client, store.epoch), message)
         else {
             reply.elsewhere = true;
             return reply;
@@ -345,6 +355,9 @@ impl GroupState {
         reply.refused =
             store.repeated && self.sessions.has_refused(number, store.packet_id, &message);
         if !reply.refused && self.sessions.begin_publish(number, packet_id) {
+            if self.sessions.level >= FeatureLevel::FULL_FENCES {
+                message.publish_epoch = store.epoch;
+            }
             let client = store.client;
             let held = Some(Held::by_opener(self.time_ms, &message));
             self.outbox.push(OutboxEntry {

@@ -429,7 +429,7 @@ fn node_down_takes_clients_offline_and_keeps_the_will_delay() {
         rig.run(B, orphan);
     }
     assert_eq!(rig.wills(), ["will"], "only the undelayed will");
-    assert!(rig.state.client(b"plain").is_none());
+    assert!(rig.state.client(b"plain").unwrap().is_trace());
     assert!(
         rig.state
             .orphans(|node| node != A, 10, &mut Default::default())

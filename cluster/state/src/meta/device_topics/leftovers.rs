@@ -6,8 +6,8 @@ use flotte_mqtt::topic::TopicName;
 use flotte_proto::retain_reply::Result as Outcome;
 use flotte_proto::{Retain, RetainedMessage};
 
-use crate::fences::FENCED_MS;
-use crate::meta::{MetaState, MixedTopics, Retained, parse_topic};
+use crate::fences::{Arrival, FENCED_MS};
+use crate::meta::{MetaState, MixedTopics, Retained, WillAttempt, parse_topic};
 
 impl MetaState {
     /// The leftover of a device topic, with the number of its move.
@@ -23,15 +23,21 @@ impl MetaState {
     pub fn outcome_before_move(&self, retain: &Retain, now_ms: u64) -> Option<(u64, Outcome)> {
         let (last, message) = (self.devices.last_move.as_ref()?, retain.message.as_ref()?);
         let (client, topic) = (&message.publisher, &message.topic);
-        let is_late = |origin| self.fences.would_refuse(client, origin, topic, now_ms);
+        let is_late = |origin| {
+            self.fences
+                .would_refuse(&Arrival::to_store(message, origin), now_ms)
+        };
         if now_ms < last.began_ms + FENCED_MS && retain.origin.is_some_and(is_late) {
             return Some((self.index, Outcome::Overtaken));
         }
-        let key = retain
-            .outbox_key
-            .filter(|key| self.outbox_keys.contains(key))?;
-        let is_mixed = self.was_ordered(&parse_topic(topic.clone()).ok()?, client);
+        let key = retain.outbox_key?;
         let index = self.outbox_keys.index_of(&key).unwrap_or(self.index);
+        let will = WillAttempt::of(Some(key), message, self.level);
+        if let Some(outcome) = will.and_then(|will| will.recall(&self.outbox_keys)) {
+            return Some((index, outcome));
+        }
+        self.outbox_keys.contains(&key).then_some(())?;
+        let is_mixed = self.was_ordered(&parse_topic(topic.clone()).ok()?, client);
         Some((index, MixedTopics::outcome(Outcome::Stored, is_mixed)))
     }
 

@@ -89,7 +89,7 @@ fn a_declared_pattern_keeps_its_messages_out_of_the_meta_group() {
 }
 
 /// Returns the number of the move.
-fn begin_move(rig: &mut Rig) -> u64 {
+pub(super) fn begin_move(rig: &mut Rig) -> u64 {
     assert_eq!(step(rig, Step::ProposeMove, PATTERN, 0), "");
     let proposed = rig.index;
     assert_eq!(rig.retain("d/last", "x"), Stored);

@@ -6,6 +6,7 @@ mod held_wills;
 mod levels;
 mod members;
 mod retained_budget;
+mod will_attempts;
 
 use bytes::Bytes;
 use flotte_cluster_types::id::{GroupId, NodeId, NodeRef};

@@ -3,7 +3,7 @@
 use flotte_mqtt::session::Message;
 use flotte_proto::{OutboxKey, retain_reply};
 
-use super::{Groups, Wait};
+use super::{Groups, Links, Wait};
 use crate::refused::Refused;
 
 /// A message, with what its driver needs to route and acknowledge it.
@@ -47,7 +47,7 @@ pub trait Driver {
 pub trait Committer: Driver {
     /// Tells whether the client has a durable session.
     fn is_durable(&self) -> bool;
-    /// Begins [`Wait::Retain`] or [`Wait::Qos2`].
+    /// Begins [`Wait::Retain`] or [`Wait::Qos2`]. A [late commit](Wait::LateCommit) begins only when its token is watched.
     fn commit(&mut self, publish: &mut Self::Publish, wait: Wait) -> Self::Token;
     /// Returns the token of [`Wait::EarlyAcks`] if this is the first publish that needs it.
     fn await_early_acks(&mut self, publish: &Self::Publish) -> Option<Self::Token>;
@@ -57,7 +57,7 @@ pub trait Committer: Driver {
 pub enum Match<M, T> {
     /// The message can go to these destinations.
     Clear(M),
-    /// A plain QoS 0 message could pass an ordered one from an earlier connection of its client.
+    /// A direct message could pass an ordered one from an earlier connection of its client.
     FollowsOrdered,
     /// The token of [`Wait::Repeat`].
     Repeat(T),
@@ -68,6 +68,8 @@ pub enum Match<M, T> {
 pub struct Routed {
     /// The session groups that store it.
     pub groups: Groups,
+    /// The links that carry it.
+    pub links: Links,
     /// At least one subscription has matched.
     pub is_matched: bool,
 }

@@ -1,6 +1,7 @@
 //! What a connection leaves in flight when it ends, and who must wait for that.
 
-use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::id::{GroupId, NodeId};
+use flotte_mqtt::QoS;
 
 /// The publishes of a connection that are not yet with all their subscribers.
 #[derive(Debug, Clone, Copy, Default)]
@@ -11,12 +12,19 @@ pub struct InFlight {
     pub unflushed: Groups,
     /// One of those messages may be ordered QoS 0, which has no acknowledgement.
     pub has_ordered_qos0: bool,
+    /// The links that may still carry its messages.
+    pub links: Links,
+    /// One of those may be QoS 0, and the client goes on: it has a session, or a new connection. To note this for every other client
+    /// would make each short visit leave a record.
+    pub has_direct_qos0: bool,
 
     // The driver knows the rest.
     /// A task routes some of the waiting publishes.
     pub has_orphans: bool,
-    /// The last packet came within [`IN_FLIGHT_MS`](super::limits::IN_FLIGHT_MS).
+    /// The last packet came within [`IN_FLIGHT_MS`](super::limits::IN_FLIGHT_MS), or the next connection is there already.
     pub is_recent: bool,
+    /// The client has a session, so it repeats the publishes that have no acknowledgement.
+    pub is_repeated: bool,
     /// A publish has no acknowledgement yet, or got it before its commit. Or an earlier connection at this node has left
     /// such publishes, and the group does not know that yet.
     pub is_uncommitted: bool,
@@ -58,9 +66,11 @@ impl InFlight {
             || self.has_ordered_qos0
             || self.retained == RetainedInFlight::Qos0;
         let must_wait = match scope {
-            Scope::Fence => is_unsettled,
+            Scope::Fence => is_unsettled || self.has_direct_qos0,
             Scope::Handover => {
-                self.has_orphans || self.is_recent && self.has_ordered_qos0 || has_retained
+                let has_qos0 = self.is_recent && (self.has_ordered_qos0 || self.has_direct_qos0);
+                let is_final = self.is_uncommitted && !self.is_repeated;
+                self.has_orphans || has_qos0 || is_final || has_retained
             }
             Scope::Will => {
                 self.has_orphans || is_unsettled && (has_retained || !self.unflushed.is_empty())
@@ -114,5 +124,41 @@ impl FromIterator<GroupId> for Groups {
     fn from_iter<I: IntoIterator<Item = GroupId>>(groups: I) -> Self {
         let bits = groups.into_iter().map(Self::bit_of);
         Self(bits.fold(0, |all, bit| all | bit))
+    }
+}
+
+/// A set of links, by the nodes at their ends, and whether one has got QoS 0. Nodes can share a bit, which only adds to a flush.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Links(u32);
+
+impl Links {
+    const QOS0: u32 = 1 << 31;
+
+    /// Notes a message for a node.
+    #[inline]
+    pub fn insert(&mut self, node: NodeId, qos: QoS) {
+        self.0 |= Self::bit_of(node) | (Self::QOS0 * u32::from(qos == QoS::AtMostOnce));
+    }
+
+    #[inline]
+    pub fn add(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub fn contains(self, node: NodeId) -> bool {
+        self.0 & Self::bit_of(node) != 0
+    }
+
+    pub(super) fn has_qos0(self) -> bool {
+        self.0 & Self::QOS0 != 0
+    }
+
+    #[inline]
+    fn bit_of(node: NodeId) -> u32 {
+        1 << (node.0 % 31)
     }
 }

@@ -23,7 +23,7 @@ pub use self::driver::{
     Committer, Done, Driver, Match, Publish, Qos2Committed, Record, Retained, Routed,
     StoredPublish, Unrouted,
 };
-pub use self::in_flight::{Groups, InFlight, RetainedInFlight, Scope};
+pub use self::in_flight::{Groups, InFlight, Links, RetainedInFlight, Scope};
 use self::limits::{WAITING_BYTES_MAX, WAITING_MAX};
 pub use self::topics::TopicOrder;
 use self::topics::{FirstTopic, OtherTopics};
@@ -41,7 +41,7 @@ pub enum Wait {
     Qos2,
     /// The first publish that could pass messages which a previous connection has acknowledged early waits for their commit.
     EarlyAcks,
-    /// A retained message that orders its topic waits until the later connections of the client will know that.
+    /// A message that orders its topic waits until the later connections of the client will know that.
     Report,
     /// The first ordered message of a topic waits for the earlier QoS 0 messages, which have taken the direct way.
     Links,
@@ -81,8 +81,8 @@ pub enum Accepted {
 ///
 /// ```text
 /// PUBLISH -> Retain or Qos2 -> EarlyAcks -> Report -> Links -> match -> routed
-///                                                       ^       | ^
-///                                                       +-------+ +-> Repeat
+///                                             ^                 | ^
+///                                             +-----------------+ +-> Repeat
 /// ```
 ///
 /// A publish skips each wait that it does not need, and is matched again after each wait.
@@ -91,6 +91,8 @@ pub struct Publisher<P, T> {
     state: Option<Box<State<P, T>>>,
     /// Most clients have at most one ordered topic, so that one needs no allocation.
     first_topic: Option<FirstTopic>,
+    /// The links that have got messages. Nothing acknowledges QoS 0 there, so the set never shrinks.
+    links: Links,
 }
 
 struct State<P, T> {
@@ -112,6 +114,7 @@ impl<P, T> Default for Publisher<P, T> {
         Self {
             state: None,
             first_topic: None,
+            links: Links::default(),
         }
     }
 }
@@ -121,8 +124,8 @@ impl<P: Publish, T> Publisher<P, T> {
     /// outbox messages of the previous connections are routed.
     pub fn new(ordered_will: Option<&[u8]>, outbox: Option<T>) -> Self {
         let mut publisher = Self {
-            state: None,
             first_topic: ordered_will.map(FirstTopic::of_will),
+            ..Self::default()
         };
         if let Some(outbox) = outbox {
             publisher.state().outbox = Some(Box::new(outbox));
@@ -291,14 +294,19 @@ impl<P: Publish, T> Publisher<P, T> {
     /// Ends the connection. The publishes that remain are its *orphans*, and the driver goes on routing them. `is_resumed` tells
     /// whether the client will send its unacknowledged publishes again. The driver adds what it knows to the result.
     pub fn handle_end(&mut self, is_resumed: bool) -> InFlight {
+        let on_links = InFlight {
+            links: self.links,
+            has_direct_qos0: is_resumed && self.links.has_qos0(),
+            ..InFlight::default()
+        };
         let Some(state) = &mut self.state else {
-            return InFlight::default();
+            return on_links;
         };
         let in_flight = InFlight {
             had_waiting: !state.waiting.is_empty(),
             unflushed: state.unflushed,
             has_ordered_qos0: state.has_ordered_qos0,
-            ..InFlight::default()
+            ..on_links
         };
         state.has_ended = true;
         self.leave_to_outbox();
@@ -349,6 +357,11 @@ impl<P: Publish, T> Publisher<P, T> {
         state.map(|state| state.unflushed).unwrap_or_default()
     }
 
+    /// The links that may still carry messages of this connection.
+    pub fn links(&self) -> Links {
+        self.links
+    }
+
     /// The topic of the first waiting publish, if that is a retained message.
     pub fn retained_topic(&self) -> Option<&TopicName> {
         let first = self.first()?.message();
@@ -383,7 +396,12 @@ impl<P: Publish, T> Publisher<P, T> {
             Match::Clear(matched) => {
                 let message = publish.message();
                 let is_ordered_qos0 = message.route_qos() > message.qos;
-                let Routed { groups, is_matched } = driver.route(publish, matched);
+                let Routed {
+                    groups,
+                    links,
+                    is_matched,
+                } = driver.route(publish, matched);
+                self.links.add(links);
                 if !groups.is_empty() {
                     let state = self.state();
                     state.unflushed.add(groups);
@@ -393,7 +411,12 @@ impl<P: Publish, T> Publisher<P, T> {
                     return Accepted::Matched;
                 }
             }
-            Match::FollowsOrdered => self.begin_order(Waiting::new(publish.into_owned()), driver),
+            Match::FollowsOrdered => {
+                self.report_order(
+                    Waiting::new(publish.into_owned()).following_ordered(),
+                    driver,
+                );
+            }
             Match::Repeat(ended) => self.await_repeat(publish, ended),
         }
         Accepted::Unmatched

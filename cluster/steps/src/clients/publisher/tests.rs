@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::client_topics::topic_hash;
-use flotte_cluster_types::id::GroupId;
+use flotte_cluster_types::id::{GroupId, NodeId};
 use flotte_mqtt::ClientId;
 use flotte_mqtt::PacketType::{Disconnect, PingReq, PubAck, Subscribe, Unsubscribe};
 use flotte_mqtt::QoS::{AtLeastOnce as Q1, AtMostOnce as Q0, ExactlyOnce as Q2};
@@ -48,6 +48,7 @@ struct Script {
     orders: Vec<String>,
     is_durable: bool,
     is_v3: bool,
+    has_link: bool,
     has_early_acks: bool,
     follows_ordered: bool,
     is_behind_repeat: bool,
@@ -87,7 +88,12 @@ impl Driver for Script {
             },
             &publish,
         );
+        let mut links = Links::default();
+        if self.has_link {
+            links.insert(NodeId(7), publish.1.route_qos());
+        }
         Routed {
+            links,
             groups: (publish.1.route_qos() > Q0)
                 .then_some(GROUP)
                 .into_iter()
@@ -345,9 +351,14 @@ fn a_late_report_also_drops_the_plain_messages_of_its_topic() {
 fn qos_0_that_follows_ordered_messages_of_an_earlier_connection_is_ordered() {
     let mut rig = Rig::default();
     rig.script.follows_ordered = true;
-    rig.publish("t", Q0).publish("t", Q0).expect("Links 1");
+    rig.publish("t", Q0).publish("t", Q0).expect("Report 1");
+    rig.end(Wait::Report, Done::Over).expect("Links 1");
     rig.end(Wait::Links, Done::Over)
         .expect("Ordered 1, Ordered 2");
+    // A newer connection may have ordered the topic, after it has published there directly.
+    rig.publish("u", Q0).publish("u", Q0).expect("Report 3");
+    rig.end(Wait::Report, Done::Failed(Refused::Overtaken))
+        .expect("Overtaken, Overtaken");
 }
 
 #[test]
@@ -589,6 +600,7 @@ fn each_scope_waits_only_for_what_it_could_overtake() {
             ..Rig::default()
         };
         let mut in_flight = rig.publish("t", qos).publisher.handle_end(true);
+        in_flight.is_repeated = true;
         driver_knows(&mut in_flight);
         let all = [Fence, Handover, Will, WillAfterTakeover, SessionEnd].into_iter();
         Vec::from_iter(all.filter(|scope| !in_flight.is_settled(*scope)))
@@ -618,5 +630,27 @@ fn each_scope_waits_only_for_what_it_could_overtake() {
         waiters(Q0, false, |all| (all.had_waiting, all.has_orphans) =
             (true, true)),
         [Fence, Handover, Will, SessionEnd]
+    );
+}
+
+#[test]
+fn the_next_connection_waits_for_all_on_the_links_that_nobody_repeats() {
+    let waiters = |qos, is_resumed, driver_knows: fn(&mut InFlight)| {
+        let mut rig = Rig::default();
+        rig.script.has_link = true;
+        let mut in_flight = rig.publish("t", qos).publisher.handle_end(is_resumed);
+        assert!(in_flight.links.contains(NodeId(7)) && !in_flight.links.contains(NodeId(8)));
+        driver_knows(&mut in_flight);
+        [Scope::Fence, Scope::Handover, Scope::Will].map(|scope| !in_flight.is_settled(scope))
+    };
+    let recent = |all: &mut InFlight| all.is_recent = true;
+    assert_eq!(waiters(Q0, true, recent), [true, true, false]);
+    assert_eq!(waiters(Q0, true, |_| ()), [true, false, false]);
+    assert_eq!(waiters(Q0, false, recent), [false; 3], "a short visit");
+    assert_eq!(waiters(Q1, true, recent), [false; 3]);
+    assert!(waiters(Q1, false, |all| all.is_uncommitted = true)[1]);
+    assert!(
+        !waiters(Q1, true, |all| (all.is_uncommitted, all.is_repeated) =
+            (true, true))[1]
     );
 }

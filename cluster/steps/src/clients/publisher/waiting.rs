@@ -20,6 +20,8 @@ pub(super) struct Waiting<P, T> {
     retained: Option<Result<Retained, Refused>>,
     stored: Option<StoredPublish>,
     record: Option<Record>,
+    /// It is QoS 0, and other connections of its client have ordered its topic.
+    follows_ordered: bool,
     /// [`Wait::Report`] has begun.
     is_reported: bool,
     /// The publish is dropped, and stays only for its `delay`.
@@ -47,6 +49,7 @@ impl<P: Publish, T> Waiting<P, T> {
             retained: None,
             stored: None,
             record: None,
+            follows_ordered: false,
             is_reported: false,
             is_dropped: false,
         }
@@ -59,6 +62,13 @@ impl<P: Publish, T> Waiting<P, T> {
     pub(super) fn after(self, wait: Wait, token: Option<T>) -> Self {
         let delay = token.map(|token| (wait, token));
         Self { delay, ..self }
+    }
+
+    pub(super) fn following_ordered(self) -> Self {
+        Self {
+            follows_ordered: true,
+            ..self
+        }
     }
 
     pub(super) fn recording(self, record: Record) -> Self {
@@ -92,8 +102,8 @@ impl<P: Publish, T> Waiting<P, T> {
         matches!(self.commit, Some((Wait::Qos2, _))) || self.stored.is_some()
     }
 
-    /// Tells whether a part of its commit begins only when it is the first publish. That holds for a large message, and for one that
-    /// is retained after its QoS 2 commit.
+    /// Tells whether its commit begins only when it is the first publish. That holds for a large message, and for retained QoS 2. The
+    /// outbox could otherwise repeat that one before the store has the earlier retained messages.
     pub(super) fn is_committed_late(&self) -> bool {
         let (retain, is_stored_qos2) = (self.message().retain, self.is_stored_qos2());
         retain && is_stored_qos2
@@ -143,7 +153,7 @@ impl<P: Publish, T> Waiting<P, T> {
         }
     }
 
-    /// Begins [`Wait::Report`], if the message is retained by now and orders its topic.
+    /// Begins [`Wait::Report`], if the message is known by now to order its topic.
     pub(super) fn report_order(&mut self, driver: &mut impl Driver<Publish = P, Token = T>) {
         if self.is_reported || self.is_dropped {
             return;
@@ -196,10 +206,13 @@ impl<P: Publish, T> Waiting<P, T> {
         }
     }
 
-    /// Tells whether the retained store wants the topic ordered, and the connection does not know that yet.
+    /// Tells whether the retained store or a match wants the topic ordered, and the connection does not know that yet.
     fn begins_order(&self) -> bool {
         use RetainResult::{Ordered, OrderedUnmatched};
-        matches!(self.retained, Some(Ok((_, Ordered | OrderedUnmatched))))
-            && !self.message().is_ordered
+        let is_wanted = match self.retained {
+            None => self.follows_ordered,
+            Some(retained) => matches!(retained, Ok((_, Ordered | OrderedUnmatched))),
+        };
+        is_wanted && !self.message().is_ordered
     }
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotte_cluster_state::assemblies::PART_BYTES;
 use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
-use flotte_cluster_state::fences::Fences;
+use flotte_cluster_state::fences::{Arrival, Fences};
 use flotte_cluster_state::group::{Effects, GroupState, OutboxEntry};
-use flotte_cluster_state::meta::{self, MixedTopics};
+use flotte_cluster_state::meta::{self, MixedTopics, WillAttempt};
 use flotte_cluster_state::outbox_keys::OutboxKeys;
 use flotte_cluster_types::id::GroupId;
 use flotte_cluster_types::level::FeatureLevel;
@@ -79,6 +79,8 @@ pub struct Sent {
     pub content: Message,
     pub origin: Option<Origin>,
     pub key: Option<OutboxKey>,
+    /// Its version in the retained store.
+    version: u64,
     /// Held until all destinations have a retained message.
     pub routing: Option<Rc<()>>,
 }
@@ -144,6 +146,7 @@ impl World {
             content,
             origin,
             key: None,
+            version: 0,
             routing: None,
         }
     }
@@ -217,41 +220,62 @@ impl World {
         sent: &Sent,
         then: impl FnOnce(&mut Self, Retained) + 'static,
     ) {
-        let (id, drawn, origin, key) = (sent.id, sent.drawn, sent.origin, sent.key);
-        let ordered = sent.content.route_qos() > sent.content.qos;
+        let sent = Sent {
+            routing: None,
+            ..sent.clone()
+        };
         let apply = move |world: &mut Self| {
-            let (cluster, topic) = (&mut world.cluster, TOPICS[drawn.topic].as_bytes());
-            let fences = &mut cluster.meta.fences;
-            if origin.is_some_and(|origin| {
-                !fences.admit_message(&CLIENT, origin, Some(topic), world.now_ms)
-            }) {
-                return (0, Outcome::Overtaken);
-            }
-            let mut message = RetainedMessage {
-                topic: topic.into(),
-                qos: drawn.qos as u32,
-                payload: payload(id as u64),
+            let message = RetainedMessage {
+                topic: TOPICS[sent.drawn.topic].into(),
+                qos: sent.drawn.qos as u32,
+                payload: payload(sent.id as u64),
                 publisher: CLIENT,
-                ordered,
+                ordered: sent.content.route_qos() > sent.content.qos,
                 ..RetainedMessage::default()
             };
-            message.ordered = cluster
-                .mixed
-                .handle_retain(&message, cluster.retained[drawn.topic].as_ref());
-            let keys = &mut cluster.meta.keys;
-            let Some(is_ordered) = key.map_or(Some(message.ordered), |key| {
-                MixedTopics::keep_way(keys, &key, &message)
-            }) else {
-                return (1, Outcome::Finished);
-            };
-            if key.is_none_or(|key| keys.insert(&key)) {
-                cluster.retained[drawn.topic] = meta::Retained::new(&message, 1, world.now_ms);
-                world.oracle.stored.push(id);
-                world.note(|| format!("m{id} is retained"));
+            let keys = &world.cluster.meta.keys;
+            let first = sent.key.and_then(|key| keys.index_of(&key));
+            let version = first.unwrap_or(world.oracle.stored.len() as u64 + 1);
+            let will = WillAttempt::of(sent.key, &message, FeatureLevel::KNOWN);
+            if let Some(outcome) = will.and_then(|will| will.recall(keys)) {
+                return (version, outcome);
             }
-            (1, MixedTopics::outcome(Outcome::Stored, is_ordered))
+            let (outcome, is_mixed) = world.store(&sent, message, version);
+            let (outcome, keys) = (
+                MixedTopics::outcome(outcome, is_mixed),
+                &mut world.cluster.meta.keys,
+            );
+            (
+                version,
+                will.map_or(outcome, |will| will.remember(keys, outcome, is_mixed)),
+            )
         };
         self.call(node, Way::Meta, apply, then);
+    }
+
+    /// Returns the outcome, and whether the message is ordered.
+    fn store(
+        &mut self,
+        sent: &Sent,
+        mut message: RetainedMessage,
+        version: u64,
+    ) -> (Outcome, bool) {
+        let (cluster, id) = (&mut self.cluster, sent.id);
+        if !sent.passes(&mut cluster.meta.fences, sent.origin, self.now_ms) {
+            self.note(|| format!("m{id} is fenced at the store"));
+            return (Outcome::Overtaken, false);
+        }
+        let stored = &mut cluster.retained[sent.drawn.topic];
+        message.ordered = cluster.mixed.handle_retain(&message, stored.as_ref());
+        if sent
+            .key
+            .is_none_or(|key| cluster.meta.keys.insert_at(&key, version))
+        {
+            *stored = meta::Retained::new(&message, version, self.now_ms);
+            self.oracle.stored.push(id);
+            self.note(|| format!("m{id} is retained"));
+        }
+        (Outcome::Stored, message.ordered)
     }
 
     /// Sends a message to its destinations. `for_group` is its origin there. Returns `None` if its own node has fenced it.
@@ -332,7 +356,17 @@ impl World {
         let (queue, id, retain) = (&mut self.cluster.queue, sent.id, sent.content.retain);
         let is_taken = sent.passes(&mut queue.fences, origin, self.now_ms);
         if is_taken && sent.key.is_none_or(|key| queue.keys.insert(&key)) {
-            self.dequeue(move |world| world.receive(Subscriber::Durable, id, retain));
+            let queued = Sent {
+                routing: None,
+                ..sent.clone()
+            };
+            self.dequeue(move |world| {
+                if queued.content.is_ordered {
+                    let fences = &mut world.cluster.subscribers_node.fences;
+                    queued.passes(fences, queued.origin, world.now_ms);
+                }
+                world.receive(Subscriber::Durable, id, retain);
+            });
         }
         self.note(|| {
             format!(
@@ -349,7 +383,7 @@ impl World {
         self.oracle.received.push((subscriber, id, retain));
     }
 
-    /// Tells whether a plain QoS 0 message follows ordered ones, as the router does.
+    /// Tells whether a direct message follows ordered ones, as the router does.
     pub fn is_topic_ordered(&mut self, node: usize, topic: usize, origin: Origin) -> bool {
         let (cluster, name) = (&mut self.cluster, TOPICS[topic].as_bytes());
         if origin.overtakes {
@@ -357,13 +391,10 @@ impl World {
                 .fences
                 .admit(name, origin.epoch, true, self.now_ms);
         }
-        if cluster.nodes[node].announced.contains(&topic) {
-            self.order_topic(node, topic, origin.epoch, |_, _| ());
-            return true;
-        }
-        cluster
-            .mixed
-            .was_ordered(name, &CLIENT, cluster.retained[topic].as_ref())
+        cluster.nodes[node].announced.contains(&topic)
+            || cluster
+                .mixed
+                .was_ordered(name, &CLIENT, cluster.retained[topic].as_ref())
     }
 
     /// Tells the later connections that a topic is ordered. `then` gets `false` if one has already taken the direct way.
@@ -437,15 +468,8 @@ impl World {
         is_wanted: impl FnOnce(&Self) -> bool + 'static,
         then: impl FnOnce(&mut Self, Option<(QoS, Replies)>) + 'static,
     ) {
-        let (id, epoch) = (
-            message_of(&entry.message.payload).expect("the client sent it"),
-            entry.message.epoch,
-        );
-        let origin = (epoch > 0).then(|| Origin {
-            epoch,
-            will: true,
-            ..Origin::default()
-        });
+        let id = message_of(&entry.message.payload).expect("the client sent it");
+        let origin = entry.origin();
         let mut sent = Sent {
             key: Some(key),
             ..self.sent(id as usize, origin)
@@ -533,9 +557,14 @@ impl World {
 impl Sent {
     fn passes(&self, fences: &mut Fences, origin: Option<Origin>, now_ms: u64) -> bool {
         origin.is_none_or(|origin| {
-            let retained =
-                (self.content.retain || origin.will).then_some(TOPICS[self.drawn.topic].as_bytes());
-            fences.admit_message(&CLIENT, origin, retained, now_ms)
+            let arrival = Arrival {
+                publisher: &CLIENT,
+                origin,
+                topic: TOPICS[self.drawn.topic].as_bytes(),
+                retain: self.content.retain,
+                version: self.version,
+            };
+            fences.admit_message(&arrival, now_ms)
         })
     }
 }
@@ -557,7 +586,8 @@ impl Publish for Sent {
         self.routing = None;
     }
 
-    fn handle_retained(&mut self, (_, outcome): Retained) {
+    fn handle_retained(&mut self, (version, outcome): Retained) {
+        self.version = version;
         self.content.is_ordered |= outcome == Outcome::Ordered;
     }
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use flotte_cluster_types::id::NodeId;
 use flotte_mqtt::QoS;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
@@ -12,7 +13,7 @@ use flotte_proto::{
 };
 
 use super::cluster::{CLIENT, GROUP, Replies, Sent};
-use super::plan::{NODES, Packet, TOPICS};
+use super::plan::{NODES, PUBLISH_TIMEOUT_MS, Packet, STUCK_MS, TOPICS};
 use super::world::{FOREVER_MS, Way, World};
 use crate::clients::kicks::Answer;
 use crate::clients::outbox::{Order, OutboxFirst};
@@ -20,7 +21,7 @@ use crate::clients::publisher::limits::{
     CLOSE_WAIT, HANDOVER_KEPT, HANDOVER_WAIT, IN_FLIGHT_MS, KICK_WAIT,
 };
 use crate::clients::publisher::{
-    Committer, Deferred, Done, Driver, Groups, InFlight, Match, Next, PacketSize, Publisher,
+    Committer, Deferred, Done, Driver, Groups, InFlight, Links, Match, Next, PacketSize, Publisher,
     Qos2Committed, Routed, Scope, StoredPublish, TopicOrder, Unrouted, Wait,
 };
 use crate::refused::Refused;
@@ -54,6 +55,8 @@ pub struct Connection {
     early: Vec<Replies>,
     /// The wait for the early messages of previous connections.
     previous: Option<Token>,
+    /// That wait has ended at its limit.
+    has_given_up: bool,
     handover: Option<Handover>,
     /// Its Close waits for its publishes.
     is_closing: bool,
@@ -64,6 +67,7 @@ pub struct Connection {
 struct Handover {
     until_ms: u64,
     unflushed: Groups,
+    links: Links,
     routings: Vec<Weak<()>>,
     is_finished: Rc<Cell<bool>>,
 }
@@ -163,7 +167,7 @@ impl World {
         kicked: Option<Rc<Cell<bool>>>,
     ) {
         let planned = self.plan.visits[visit].clone();
-        let overtakes = reply.overtakes || self.plan.is_durable && !is_handed_over;
+        let overtakes = reply.overtakes || !is_handed_over;
         self.note(|| {
             format!(
                 "visit {visit} begins at node {}, epoch {}, overtakes: {overtakes}",
@@ -185,6 +189,7 @@ impl World {
             origin: Origin {
                 epoch: reply.epoch,
                 overtakes,
+                by_topic: !self.plan.is_durable,
                 ..Origin::default()
             },
             is_open: true,
@@ -234,7 +239,10 @@ impl World {
             let handovers = world.handovers(node);
             for (visit, handover) in handovers.clone() {
                 let is_finished = Rc::clone(&handover.is_finished);
-                world.enqueued(visit, handover, move |_| is_finished.set(true));
+                let links = handover.links;
+                world.enqueued(visit, handover, move |world| {
+                    world.flush_links(visit, links, move |_| is_finished.set(true));
+                });
             }
             let is_finished =
                 move |_: &Self| handovers.iter().all(|(_, one)| one.is_finished.get());
@@ -295,6 +303,20 @@ impl World {
         }
     }
 
+    fn flush_links(
+        &mut self,
+        visit: usize,
+        mut links: Links,
+        then: impl FnOnce(&mut Self) + 'static,
+    ) {
+        let connection = &self.connections[visit];
+        links.add(connection.publisher.links());
+        match links.is_empty() {
+            true => then(self),
+            false => self.call(connection.node, Way::Link, |_| (), |world, ()| then(world)),
+        }
+    }
+
     fn close(&mut self, visit: usize, end: End) {
         let node = self.connections[visit].node;
         let has_uncommitted = self
@@ -309,7 +331,9 @@ impl World {
         let here = &self.cluster.nodes[node];
         let in_flight = InFlight {
             has_orphans: !connection.publisher.is_empty(),
-            is_recent: self.now_ms < connection.last_read_ms + IN_FLIGHT_MS,
+            is_recent: end == End::TakenOver
+                || self.now_ms < connection.last_read_ms + IN_FLIGHT_MS,
+            is_repeated: self.plan.is_durable,
             is_uncommitted: connection.unacknowledged > 0 || has_uncommitted,
             retained: here.retained_in_flight(),
             ..own
@@ -317,6 +341,7 @@ impl World {
         let left = Handover {
             until_ms: self.now_ms + ms(HANDOVER_KEPT),
             unflushed: in_flight.unflushed,
+            links: in_flight.links,
             routings: here.routings(),
             is_finished: Rc::default(),
         };
@@ -347,6 +372,15 @@ impl World {
         let seen = Rc::clone(&is_enqueued);
         self.enqueued(visit, left, move |_| is_enqueued.set(true));
         self.wait(ms(CLOSE_WAIT), move |_| seen.get(), commit);
+    }
+
+    /// Ends a connection whose publish gets no acknowledgement, because a fence has refused it.
+    fn time_out(&mut self, visit: usize) {
+        self.later(PUBLISH_TIMEOUT_MS, move |world| {
+            if world.connections[visit].is_open {
+                world.close(visit, End::Lost);
+            }
+        });
     }
 
     /// Lets each connection take a step. Returns whether one has.
@@ -499,11 +533,12 @@ impl World {
         result
     }
 
-    /// Asks a node until it has no uncommitted early message.
+    /// Asks a node until it has no uncommitted early message, or they count as stuck.
     fn await_uncommitted(
         &mut self,
         visit: usize,
         other: usize,
+        until_ms: u64,
         then: impl FnOnce(&mut Self) + 'static,
     ) {
         let (node, epoch) = (
@@ -513,10 +548,13 @@ impl World {
         let then: Box<dyn FnOnce(&mut Self)> = Box::new(then);
         self.kick(node, other, epoch - 1, move |world, is_uncommitted| {
             // A newer connection may be the one that has them.
-            match is_uncommitted && world.now_ms < world.connections[visit].last_read_ms + 7_500 {
-                true => world.later(50, move |world| world.await_uncommitted(visit, other, then)),
-                false => then(world),
+            if is_uncommitted && world.now_ms < until_ms {
+                return world.later(50, move |world| {
+                    world.await_uncommitted(visit, other, until_ms, then)
+                });
             }
+            world.connections[visit].has_given_up |= is_uncommitted;
+            then(world);
         });
     }
 }
@@ -601,7 +639,7 @@ impl Driver for Run<'_> {
     type Matched = ();
 
     fn match_publish(&mut self, sent: &Sent) -> Match<(), Token> {
-        if sent.content.route_qos() > QoS::AtMostOnce || sent.content.retain {
+        if sent.content.route_qos() > QoS::AtMostOnce {
             return Match::Clear(());
         }
         let (connection, topic) = (self.connection(), sent.drawn.topic);
@@ -625,21 +663,28 @@ impl Driver for Run<'_> {
             .then_some(GROUP)
             .into_iter()
             .collect();
+        let (mut links, qos) = (Links::default(), sent.content.route_qos());
+        if qos == QoS::AtMostOnce || self.world.plan.has_live {
+            links.insert(NodeId(0), qos);
+        }
         let is_acknowledged = self.connection().is_open && sent.drawn.qos > QoS::AtMostOnce;
         let is_early = is_acknowledged && self.is_early(&sent);
         let Connection {
             node,
             mut origin,
             ref previous,
+            has_given_up,
             ..
         } = *self.connection();
         if is_early {
             origin.early = true;
             origin.overtakes_early = origin.overtakes
+                && !has_given_up
                 && previous
                     .as_ref()
                     .is_some_and(|token| token.done.get().is_some());
         }
+        self.world.oracle.early.extend(is_early.then_some(id));
         if let Some(replies) = self
             .world
             .route(node, sent, Some(origin))
@@ -651,6 +696,12 @@ impl Driver for Run<'_> {
             if let Some(key) = key {
                 self.world.finish_outbox(node, key, replies.clone());
             }
+            let refused = replies.clone();
+            let is_refused =
+                move |_: &World| [refused.link.get(), refused.group.get()].contains(&Some(false));
+            self.world.wait(FOREVER_MS, is_refused, move |world, _| {
+                world.time_out(visit)
+            });
             let is_enqueued = move |_: &World| {
                 replies.link.get() == Some(true) && (is_early || replies.group.get() == Some(true))
             };
@@ -664,6 +715,7 @@ impl Driver for Run<'_> {
         }
         Routed {
             groups,
+            links,
             is_matched: true,
         }
     }
@@ -719,7 +771,8 @@ impl Committer for Run<'_> {
             self.connection().node,
             self.connection().origin.epoch,
         );
-        let (ended, mut copy, is_large) = (token.clone(), sent.clone(), sent.drawn.is_large);
+        let (ended, mut copy) = (token.clone(), sent.clone());
+        let is_late = sent.drawn.is_large || wait == Wait::Qos2 && sent.content.retain;
         sent.routing = sent
             .content
             .retain
@@ -759,15 +812,13 @@ impl Committer for Run<'_> {
                         return ended.end(stored(None));
                     }
                     copy.key = Some(key);
-                    ended.clone().once_watched(world, move |world| {
-                        world.retain(node, &copy, move |_, retained| {
-                            ended.end(stored(Some(retained)))
-                        });
+                    world.retain(node, &copy, move |_, retained| {
+                        ended.end(stored(Some(retained)))
                     });
                 },
             );
         };
-        match is_large {
+        match is_late {
             true => token.once_watched(self.world, begin),
             false => begin(self.world),
         }
@@ -787,7 +838,7 @@ impl Committer for Run<'_> {
         token.once_watched(self.world, move |world| {
             let others = (0..NODES).filter(|other| *other != node);
             for (other, ended) in others.zip(vec![ended; NODES - 1]) {
-                world.await_uncommitted(visit, other, |_| {
+                world.await_uncommitted(visit, other, world.now_ms + STUCK_MS, |_| {
                     Rc::into_inner(ended)
                         .iter()
                         .for_each(|last| last.end(Done::Over))

@@ -1,13 +1,13 @@
 //! Judges what the subscribers have received, at the end of a seed.
 //!
-//! If a stall outlasts the waits, only fences keep the order across connections. They have the limits that
-//! `deploy/docs/internals/order.md` states, so a seed with a stall judges only the QoS 1 and 2 messages of a durable session there.
+//! It allows what `deploy/docs/internals/order.md` allows under "Fences": an early message may come late, and so may the plain QoS 0
+//! of a client without a session.
 
 use std::collections::BTreeSet;
 
 use flotte_mqtt::QoS;
 
-use super::plan::{Packet, Plan, TOPICS};
+use super::plan::{Packet, Plan, STUCK_MS, TOPICS};
 use crate::clients::publisher::Wait;
 
 /// The rule that is broken, and the messages that show it.
@@ -30,6 +30,8 @@ pub struct Oracle {
     pub acknowledged: BTreeSet<usize>,
     /// The messages that the group has enqueued or refused.
     pub at_group: BTreeSet<usize>,
+    /// The messages whose acknowledgement does not wait for the group.
+    pub early: BTreeSet<usize>,
     read: BTreeSet<usize>,
     /// The messages that have taken the direct way.
     direct: BTreeSet<usize>,
@@ -108,11 +110,8 @@ impl Oracle {
                 .map(|(id, _)| *id)
                 .rfind(is_of_topic);
             // A publish without an acknowledgement may be stored and not delivered.
-            let is_late = |id: usize| {
-                let is_committed = self.acknowledged.contains(&id) && !plan.acks_early;
-                plan.stall.is_some() && !is_committed && !plan.messages[id].is_will
-            };
-            let is_judged = stored.is_some_and(has) && !seen.is_some_and(is_late);
+            let is_late = |(late, stored)| self.may_be_late(plan, late, stored);
+            let is_judged = stored.is_some_and(has) && !seen.zip(stored).is_some_and(is_late);
             expect(
                 !is_judged || stored == seen,
                 "P6: the stored message comes last",
@@ -120,6 +119,16 @@ impl Oracle {
             )?;
         }
         Ok(())
+    }
+
+    /// An early message is never dropped. So it is passed if it is stuck, or by a message from the outbox, which does not wait for it.
+    fn may_be_late(&self, plan: &Plan, late: usize, newer: usize) -> bool {
+        let newer = plan.messages[newer];
+        let has_key = newer.is_will || plan.is_durable && newer.qos == QoS::ExactlyOnce;
+        self.early.contains(&late)
+            && plan
+                .stall
+                .is_some_and(|stall| has_key || stall.ms >= STUCK_MS)
     }
 
     /// Checks two messages that have arrived in this order.
@@ -145,16 +154,17 @@ impl Oracle {
                 && older.retain
                 && newer.retain;
             expect(
-                !is_state || plan.stall.is_some() && self.direct.contains(&then_id),
+                !is_state,
                 "P6: a will follows the retained messages of its connection",
                 what,
             )
         } else if newer.visit == older.visit {
             expect(!is_same_stream, "P9: a connection keeps its order", what)
         } else {
-            let is_promised = plan.is_durable
-                && is_same_stream
-                && (plan.stall.is_none() || older.qos > QoS::AtMostOnce);
+            let is_plain = self.direct.contains(&then_id) && !older.retain;
+            let is_promised = is_same_stream
+                && (plan.is_durable || !is_plain)
+                && !self.may_be_late(plan, then_id, first_id);
             expect(
                 !is_promised,
                 "P9: no message of a previous connection comes late",

@@ -7,6 +7,9 @@ use crate::sim::world::rng::Rng;
 
 pub const NODES: usize = 3;
 pub const TOPICS: [&str; 2] = ["state", "data"];
+pub const PUBLISH_TIMEOUT_MS: u64 = 10_000;
+/// How long a publish waits for early messages.
+pub const STUCK_MS: u64 = PUBLISH_TIMEOUT_MS * 3 / 4;
 
 #[derive(Debug)]
 pub struct Plan {
@@ -86,7 +89,11 @@ impl Plan {
         ];
         plan.stall = rng.percent(40).then(|| Stall {
             visit: rng.index(plan.visits.len()),
-            ms: rng.range(300, 5_000),
+            // The longer ones outlast the time after which the leader repeats an outbox message.
+            ms: match rng.percent(80) {
+                true => rng.range(300, 5_000),
+                false => rng.range(5_000, 14_000),
+            },
             way: ways[rng.index(ways.len())],
         });
         plan

@@ -13,7 +13,7 @@ const HOP_MS: u64 = 8;
 /// The longest time that a message spends in the queue of the durable subscriber.
 const BACKLOG_MS: u64 = 2_000;
 /// By this time all is done, also what waits for the leader.
-const END_MS: u64 = 40_000;
+const END_MS: u64 = 50_000;
 pub const FOREVER_MS: u64 = u64::MAX / 2;
 
 /// A stream of a node, which keeps its order.

@@ -174,6 +174,30 @@ fn a_will_from_before_the_first_pattern_yields_only_to_a_later_leftover() {
 }
 
 #[test]
+fn the_repeat_of_an_ordered_will_does_not_yield() {
+    let mut rig = Rig::default();
+    let mut online = retained("a/b", "online", "p");
+    online.message.as_mut().unwrap().qos = 1;
+    rig.retain_at(1, online);
+    let will = Retain {
+        outbox_key: Some(OutboxKey {
+            group: 2,
+            key: 1,
+            floor: 1,
+        }),
+        ended_index: 1,
+        ended_ms: 2,
+        ..retained("a/b", "offline", "p")
+    };
+    assert_eq!(
+        rig.retain_at(3, will.clone()),
+        retain_reply::Result::OrderedUnmatched
+    );
+    rig.retain_at(4, retained("a/b", "newer", "other"));
+    assert_eq!(rig.retain_at(5, will), retain_reply::Result::Ordered);
+}
+
+#[test]
 fn a_message_of_a_previous_connection_is_not_retained() {
     let mut rig = Rig::default();
     let of = |epoch, payload| Retain {

@@ -1,5 +1,6 @@
 //! Tests of late events in durable sessions: reconnects, timers, and commands of previous connections.
 
+use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::{DropExpired, Origin, Release, ReleaseReply, SettleReply};
 
 use super::*;
@@ -104,6 +105,22 @@ fn a_publisher_overtakes_unless_its_previous_connection_was_settled() {
         .remove(0);
     rig.run(B, offline);
     assert!(rig.open(B, durable("c")).overtakes, "its node is gone");
+}
+
+#[test]
+fn a_publisher_without_a_session_overtakes_from_level_11_on() {
+    for level in [FeatureLevel::SCOPED_FENCES, FeatureLevel::FULL_FENCES] {
+        let (mut rig, is_fenced) = (Rig::default(), level == FeatureLevel::FULL_FENCES);
+        rig.older_level = Some(level.number());
+        rig.open(A, open(true, 0));
+        assert_eq!(rig.open(B, open(true, 0)).overtakes, is_fenced);
+        rig.now_ms += crate::fences::FENCED_MS;
+        let offline = rig
+            .state
+            .orphans(|node| node != B, 1, &mut Default::default());
+        rig.run(A, offline[0].clone());
+        assert_eq!(rig.open(A, open(true, 0)).overtakes, is_fenced);
+    }
 }
 
 #[test]
