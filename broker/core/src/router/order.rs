@@ -25,9 +25,8 @@ impl Router {
             return false;
         };
         // Nearly always, no publisher is fenced.
-        if !(origin.overtakes || origin.will || message.retain)
-            && !self.has_fences.load(Ordering::Relaxed)
-        {
+        let is_fenced = origin.overtakes || self.has_fences.load(Ordering::Relaxed);
+        if !(is_fenced || origin.will || message.retain) {
             return false;
         }
         let is_overtaken = !self.pass_fences(&Arrival {
