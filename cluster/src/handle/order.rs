@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotte_cluster_state::client_topics::{topic_hash, topic_shape};
 use flotte_cluster_state::ledger::BatchStream;
 use flotte_cluster_steps::clients::kicks::{CALL_TIMEOUT, target};
-use flotte_cluster_steps::clients::publisher::limits::{ANNOUNCE_WAIT, HOME_WAIT};
+use flotte_cluster_steps::clients::publisher::limits::{ANNOUNCE_WAIT, HOME_WAIT, handover_kept};
 use flotte_cluster_steps::clients::publisher::{Links, RetainedInFlight};
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_types::id::{NodeId, NodeRef};
@@ -54,12 +54,13 @@ impl PublisherOrder<'_> {
     }
 
     /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves once
-    /// they know, or to `false` if one has already published on the topic directly.
+    /// they know, or to `false` if one has already published on the topic directly. With `yields`, it is `false` if one exists.
     pub fn order_topic(
         self,
         topic: &TopicName,
         client: &[u8],
         epoch: u64,
+        yields: bool,
     ) -> BoxFuture<'static, bool> {
         let order = OrderTopic {
             client: client.to_vec().into(),
@@ -71,6 +72,7 @@ impl PublisherOrder<'_> {
         Box::pin(async move {
             match stored.await.map(|reply| reply.newer_at) {
                 Some(0) => true,
+                Some(_) if yields => false,
                 home => {
                     cluster
                         .order()
@@ -222,14 +224,18 @@ impl PublisherOrder<'_> {
         self,
         client: Bytes,
         epoch: u64,
+        is_close_held: bool,
         enqueued: BoxFuture<'static, ()>,
         orphans: Option<BoxFuture<'static, ()>>,
     ) {
         if let Some(incarnation) = self.cluster.node.incarnation() {
-            incarnation
-                .kicks
-                .handovers
-                .add(client, epoch, enqueued, orphans);
+            incarnation.kicks.handovers.add(
+                client,
+                epoch,
+                handover_kept(is_close_held),
+                enqueued,
+                orphans,
+            );
         }
     }
 }

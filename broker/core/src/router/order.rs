@@ -76,10 +76,12 @@ impl Router {
         }
     }
 
-    /// Tells whether a direct message must be ordered, because it could pass one from an earlier connection of its client.
+    /// Tells whether a plain QoS 0 message must be ordered, because it could pass one from an earlier connection of its client. Only
+    /// the store decides that for a retained one, so that a will takes the same way.
     #[inline]
     pub fn follows_ordered(&self, message: &Outgoing, matched: &Matched) -> bool {
         message.route_qos() == QoS::AtMostOnce
+            && !message.retain
             && *matched
                 .follows_ordered
                 .get_or_init(|| self.is_topic_ordered(message, matched))

@@ -10,7 +10,7 @@ use flotte_cluster_steps::duties::{Done, Duties, Order, View};
 use flotte_cluster_types::id::{GroupId, NodeRef};
 use flotte_cluster_types::replica::GroupStatus;
 use flotte_proto::{OutboxKey, meta_command};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, OptionFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
@@ -159,7 +159,10 @@ impl GroupLeader {
         let sent = local.publish_outbox(entry, outbox_key, Box::new(wanted));
         Box::pin(async move {
             match sent.await {
-                Some(enqueued) => Step::Sent(key, enqueued),
+                Some(mut enqueued) => {
+                    OptionFuture::from(enqueued.is_ahead.take()).await;
+                    Step::Sent(key, enqueued)
+                }
                 None => Step::Done(Done::Published(key)),
             }
         })

@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotte_cluster_process::task::Tasks;
-use flotte_cluster_steps::clients::publisher::limits::{HANDOVER_KEPT, HANDOVER_WAIT};
+use flotte_cluster_steps::clients::publisher::limits::HANDOVER_WAIT;
 use flotte_proto::KickResponse;
 use futures::future::{BoxFuture, FutureExt, OptionFuture, WeakShared, join_all};
 use parking_lot::Mutex;
@@ -44,11 +45,12 @@ impl Handovers {
         Self { clients, tasks }
     }
 
-    /// `enqueued` runs only if somebody waits for it. It is kept for [`HANDOVER_KEPT`], and until the `orphans` are routed.
+    /// `enqueued` runs only if somebody waits for it. It is kept for the time `kept`, and until the `orphans` are routed.
     pub fn add(
         &self,
         client: Bytes,
         epoch: u64,
+        kept: Duration,
         enqueued: BoxFuture<'static, ()>,
         orphans: Option<BoxFuture<'static, ()>>,
     ) {
@@ -56,7 +58,7 @@ impl Handovers {
         let weak = enqueued.downgrade().expect("it has not run yet");
         clients.change(&client, |left| drop(left.enqueued.insert(epoch, weak)));
         self.tasks.spawn(async move {
-            tokio::time::sleep(HANDOVER_KEPT).await;
+            tokio::time::sleep(kept).await;
             OptionFuture::from(orphans).await;
             drop(enqueued);
             clients.change(&client, |left| drop(left.enqueued.remove(&epoch)));
@@ -133,6 +135,7 @@ impl Drop for Uncommitted {
 
 #[cfg(test)]
 mod tests {
+    use flotte_cluster_steps::clients::publisher::limits::HANDOVER_KEPT;
     use tokio::time::Instant;
     use tokio_util::sync::CancellationToken;
 
@@ -141,7 +144,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stuck_publish_delays_a_kick_only_for_a_while() {
         let handovers = Handovers::new(Tasks::new(CancellationToken::new()));
-        handovers.add("c".into(), 1, std::future::pending().boxed(), None);
+        handovers.add(
+            "c".into(),
+            1,
+            HANDOVER_KEPT,
+            std::future::pending().boxed(),
+            None,
+        );
         let began = Instant::now();
         handovers.finish(b"other").await;
         assert!(began.elapsed().is_zero());
@@ -156,8 +165,20 @@ mod tests {
     async fn a_handover_is_unfinished_as_long_as_its_orphans_wait() {
         let handovers = Handovers::new(Tasks::new(CancellationToken::new()));
         let orphans = tokio::time::sleep(3 * HANDOVER_KEPT).boxed();
-        handovers.add("c".into(), 1, std::future::pending().boxed(), Some(orphans));
-        handovers.add("c".into(), 2, std::future::pending().boxed(), None);
+        handovers.add(
+            "c".into(),
+            1,
+            HANDOVER_KEPT,
+            std::future::pending().boxed(),
+            Some(orphans),
+        );
+        handovers.add(
+            "c".into(),
+            2,
+            HANDOVER_KEPT,
+            std::future::pending().boxed(),
+            None,
+        );
         tokio::time::sleep(2 * HANDOVER_KEPT).await;
         assert!(!handovers.is_finished(b"c"));
         tokio::time::sleep(2 * HANDOVER_KEPT).await;

@@ -94,15 +94,6 @@ impl Connection {
             self.session.set_outlives_connection(expiry > 0);
         }
         let (in_flight, orphans) = self.end_publishes(&end);
-        if !in_flight.is_settled(Scope::Handover) {
-            let enqueued = self.handed_over(&in_flight, orphans.clone());
-            let routed = orphans.clone().map(|all| all.map(drop).boxed());
-            let client = self.session.client.as_bytes().clone();
-            shared
-                .cluster()
-                .order()
-                .hand_over(client, self.epoch, enqueued, routed);
-        }
         // Record the client's acknowledgements, so that these messages are not sent again.
         if let Some(requests) = &mut self.requests {
             requests.close(&shared.router);
@@ -112,7 +103,15 @@ impl Connection {
         let port = self.counted.as_ref().map_or(0, ConnectionGuard::port);
         self.client().note_end(&why, port);
         // Propose the close before the client sees it. The client may reconnect at once, and its Open must come second.
-        let commit = self.commit_end(&end, why.reason, &in_flight, orphans);
+        let close = self.close_command(&end, why.reason, &in_flight);
+        let is_held = close
+            .as_ref()
+            .is_some_and(|close| self.holds_close(&end, close, &in_flight));
+        self.hand_over(&in_flight, orphans.clone(), is_held);
+        let commit = close.map(|close| match is_held {
+            true => shared.commit_close_behind(self.enqueued(in_flight.unflushed, orphans), close),
+            false => shared.commit_close(close),
+        });
         self.close_socket(&end, commit);
         if self.session.epoch() == self.epoch {
             self.session.inbound().lock().disconnect();
@@ -174,17 +173,15 @@ impl Connection {
         })
     }
 
-    /// Like [`Connection::enqueued`], and the other nodes have all that is on the links. Fences would drop what is still there.
-    fn handed_over(
-        &self,
-        in_flight: &InFlight,
-        orphans: Option<Orphans>,
-    ) -> BoxFuture<'static, ()> {
+    /// Makes the next connection wait for [`Connection::enqueued`], and for the links. Its fences would drop what is still there.
+    fn hand_over(&self, in_flight: &InFlight, orphans: Option<Orphans>, is_close_held: bool) {
+        if in_flight.is_settled(Scope::Handover) {
+            return;
+        }
+        let (shared, client) = (&self.worker.shared, self.session.client.clone());
+        let (id, router) = (client.as_bytes().clone(), shared.router.clone());
         let enqueued = self.enqueued(in_flight.unflushed, orphans.clone());
-        let (router, client) = (
-            self.worker.shared.router.clone(),
-            self.session.client.clone(),
-        );
+        let routed = orphans.clone().map(|all| all.map(drop).boxed());
         let mut links = in_flight.links;
         let crossed = async move {
             if let Some(orphans) = orphans {
@@ -193,17 +190,12 @@ impl Connection {
             let nodes = router.cluster().order().ends_of(links);
             router.flush_nodes(nodes, &client).await;
         };
-        join(enqueued, crossed).map(drop).boxed()
+        let (order, all) = (shared.cluster().order(), join(enqueued, crossed).map(drop));
+        order.hand_over(id, self.epoch, is_close_held, all.boxed(), routed);
     }
 
-    /// `reason` is for the presence event.
-    fn commit_end(
-        &self,
-        end: &End,
-        reason: &str,
-        in_flight: &InFlight,
-        orphans: Option<Orphans>,
-    ) -> Option<JoinHandle<()>> {
+    /// `reason` is for the presence event. Returns `None` if the cluster needs no report.
+    fn close_command(&self, end: &End, reason: &str, in_flight: &InFlight) -> Option<Close> {
         let shared = &self.worker.shared;
         // Until all nodes support deferred wills, a moved client's will is dropped and other wills are published at once.
         let is_put_off = shared.cluster().feature_level() >= FeatureLevel::RETURNED_WILLS;
@@ -223,7 +215,7 @@ impl Connection {
             // The cluster already knows.
             End::Reset => return None,
         };
-        let close = Close {
+        Some(Close {
             client: self.session.client.as_bytes().clone(),
             epoch: self.epoch,
             discard_will,
@@ -234,20 +226,19 @@ impl Connection {
             ended_index: 0,
             ended_ms: 0,
             reason: shared.config.sys.presence.then(|| reason.to_owned()),
-        };
-        let may_fire = !discard_will && will_after_s.is_none();
+        })
+    }
+
+    /// Tells whether a Close must wait for the publishes of its connection.
+    fn holds_close(&self, end: &End, close: &Close, in_flight: &InFlight) -> bool {
+        let may_fire = !close.discard_will && close.will_after_s.is_none();
         let will = match end {
             End::TakenOver => Scope::WillAfterTakeover,
             _ => Scope::Will,
         };
-        let ends_session = expiry_s == Some(0) && self.session.is_durable();
-        let must_wait = may_fire && !in_flight.is_settled(will)
-            || ends_session && !in_flight.is_settled(Scope::SessionEnd);
-        if !must_wait {
-            return Some(shared.commit_close(close));
-        }
-        let enqueued = self.enqueued(in_flight.unflushed, orphans);
-        Some(shared.commit_close_behind(enqueued, close))
+        let ends_session = close.expiry_s == Some(0) && self.session.is_durable();
+        may_fire && !in_flight.is_settled(will)
+            || ends_session && !in_flight.is_settled(Scope::SessionEnd)
     }
 
     /// A stored copy that is written from now on would count as sent, although the client no longer reads. A moved client still does.

@@ -231,9 +231,12 @@ pub(super) fn facts_of<M: Borrow<Matched>>(
 
 pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> Pending {
     let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-    let report = cluster
-        .order()
-        .order_topic(&message.topic, message.publisher.as_bytes(), epoch);
+    let report = cluster.order().order_topic(
+        &message.topic,
+        message.publisher.as_bytes(),
+        epoch,
+        !message.retain,
+    );
     // Only the first publish is polled, and the reports must not wait for each other.
     Pending::Report(tokio::spawn(report))
 }

@@ -37,6 +37,11 @@ pub fn early_acks_wait(publish_timeout: Duration) -> Duration {
     publish_timeout * 3 / 4
 }
 
+/// How long a node remembers a handover. While a Close is held back, the group does not know that anything is in flight.
+pub fn handover_kept(is_close_held: bool) -> Duration {
+    HANDOVER_KEPT + CLOSE_WAIT * u32::from(is_close_held)
+}
+
 const fn ms(time: Duration) -> u64 {
     time.as_secs() * 1_000 + time.subsec_millis() as u64
 }

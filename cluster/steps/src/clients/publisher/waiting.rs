@@ -20,7 +20,7 @@ pub(super) struct Waiting<P, T> {
     retained: Option<Result<Retained, Refused>>,
     stored: Option<StoredPublish>,
     record: Option<Record>,
-    /// It is QoS 0, and other connections of its client have ordered its topic.
+    /// It is plain QoS 0, and other connections of its client have ordered its topic.
     follows_ordered: bool,
     /// [`Wait::Report`] has begun.
     is_reported: bool,

@@ -28,6 +28,7 @@ use prost::Message as _;
 use super::oracle::Subscriber;
 use super::plan::{Drawn, NODES, TOPICS};
 use super::world::{FOREVER_MS, Way, World};
+use crate::clients::outbox::OutboxFirst;
 use crate::clients::publisher::limits::{ANNOUNCE_WAIT, HOME_WAIT};
 use crate::clients::publisher::{Publish, Retained, RetainedInFlight, StoredPublish};
 use crate::sim::world::topics::{message_of, payload};
@@ -90,6 +91,13 @@ pub struct Sent {
 pub struct Replies {
     pub link: Rc<Cell<Option<bool>>>,
     pub group: Rc<Cell<Option<bool>>>,
+}
+
+impl Replies {
+    /// Tells whether no later message can pass this outbox message, which has taken the way of `qos`.
+    pub fn is_ahead(&self, qos: QoS) -> bool {
+        !OutboxFirst::awaits_links(qos) || self.link.get().is_some()
+    }
 }
 
 impl Node {
@@ -383,7 +391,7 @@ impl World {
         self.oracle.received.push((subscriber, id, retain));
     }
 
-    /// Tells whether a direct message follows ordered ones, as the router does.
+    /// Tells whether a plain QoS 0 message follows ordered ones, as the router does.
     pub fn is_topic_ordered(&mut self, node: usize, topic: usize, origin: Origin) -> bool {
         let (cluster, name) = (&mut self.cluster, TOPICS[topic].as_bytes());
         if origin.overtakes {
@@ -403,6 +411,7 @@ impl World {
         node: usize,
         topic: usize,
         epoch: u64,
+        yields: bool,
         then: impl FnOnce(&mut Self, bool) + 'static,
     ) {
         let name = TOPICS[topic].as_bytes();
@@ -419,7 +428,7 @@ impl World {
                 let Some(home) = (reply.newer_at as usize).checked_sub(1) else {
                     return then(world, true);
                 };
-                if !world.cluster.nodes[node].order_topic(topic, epoch, world.now_ms) {
+                if yields || !world.cluster.nodes[node].order_topic(topic, epoch, world.now_ms) {
                     return then(world, false);
                 }
                 let (open, is_in_time) = (Rc::new(Cell::new(NODES - 1)), Rc::new(Cell::new(true)));
@@ -547,8 +556,15 @@ impl World {
             (key, &entry),
             is_wanted,
             move |world, routed| {
-                world.cluster.is_leader_busy = false;
-                world.cluster.led.extend(routed.map(|_| key.key));
+                world.cluster.led.extend(routed.as_ref().map(|_| key.key));
+                let may_follow = move |_: &Self| {
+                    routed
+                        .as_ref()
+                        .is_none_or(|(qos, replies)| replies.is_ahead(*qos))
+                };
+                world.wait(FOREVER_MS, may_follow, |world, _| {
+                    world.cluster.is_leader_busy = false
+                });
             },
         );
     }

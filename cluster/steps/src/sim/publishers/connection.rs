@@ -18,7 +18,7 @@ use super::world::{FOREVER_MS, Way, World};
 use crate::clients::kicks::Answer;
 use crate::clients::outbox::{Order, OutboxFirst};
 use crate::clients::publisher::limits::{
-    CLOSE_WAIT, HANDOVER_KEPT, HANDOVER_WAIT, IN_FLIGHT_MS, KICK_WAIT,
+    CLOSE_WAIT, HANDOVER_WAIT, IN_FLIGHT_MS, KICK_WAIT, handover_kept,
 };
 use crate::clients::publisher::{
     Committer, Deferred, Done, Driver, Groups, InFlight, Links, Match, Next, PacketSize, Publisher,
@@ -338,8 +338,14 @@ impl World {
             retained: here.retained_in_flight(),
             ..own
         };
+        let will = match end {
+            End::Disconnected => None,
+            End::Lost => Some(Scope::Will),
+            End::TakenOver => Some(Scope::WillAfterTakeover),
+        };
+        let is_held = will.is_some_and(|will| !in_flight.is_settled(will));
         let left = Handover {
-            until_ms: self.now_ms + ms(HANDOVER_KEPT),
+            until_ms: self.now_ms + ms(handover_kept(is_held)),
             unflushed: in_flight.unflushed,
             links: in_flight.links,
             routings: here.routings(),
@@ -359,12 +365,7 @@ impl World {
                 world.connections[visit].is_closing = false
             })
         };
-        let will = match end {
-            End::Disconnected => None,
-            End::Lost => Some(Scope::Will),
-            End::TakenOver => Some(Scope::WillAfterTakeover),
-        };
-        if will.is_none_or(|will| in_flight.is_settled(will)) {
+        if !is_held {
             return commit(self, true);
         }
         self.connections[visit].is_closing = true;
@@ -479,7 +480,7 @@ impl World {
             .publisher
             .handle_topic(&sent.content.topic, sent.drawn.qos);
         if order == TopicOrder::Unreported {
-            self.order_topic(node, sent.drawn.topic, origin.epoch, |_, _| ());
+            self.order_topic(node, sent.drawn.topic, origin.epoch, false, |_, _| ());
         }
         sent.content.is_ordered = order != TopicOrder::Plain;
         self.note(|| format!("visit {visit} reads m{id}: {:?}", sent.drawn));
@@ -602,9 +603,7 @@ impl Returned {
                         let order = self.core.handle_failed();
                         return self.run(world, order);
                     };
-                    let may_follow = move |_: &World| {
-                        !OutboxFirst::awaits_links(qos) || replies.link.get().is_some()
-                    };
+                    let may_follow = move |_: &World| replies.is_ahead(qos);
                     world.wait(FOREVER_MS, may_follow, move |world, _| {
                         let order = self.core.handle_routed(world.instant());
                         self.run(world, order);
@@ -639,7 +638,7 @@ impl Driver for Run<'_> {
     type Matched = ();
 
     fn match_publish(&mut self, sent: &Sent) -> Match<(), Token> {
-        if sent.content.route_qos() > QoS::AtMostOnce {
+        if sent.content.route_qos() > QoS::AtMostOnce || sent.content.retain {
             return Match::Clear(());
         }
         let (connection, topic) = (self.connection(), sent.drawn.topic);
@@ -736,6 +735,7 @@ impl Driver for Run<'_> {
             *node,
             sent.drawn.topic,
             origin.epoch,
+            !sent.content.retain,
             move |_, is_in_time| {
                 ended.end(if is_in_time {
                     Done::Over
