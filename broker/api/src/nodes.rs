@@ -164,8 +164,7 @@ pub struct Certificate {
 pub struct Finding {
     /// The node's name.
     pub node: String,
-    /// "status", "open_files", "clock", "disk_sync", "disk_space", "dns", "ports", "certificates", "versions", "voters",
-    /// "survival" or "backlogs". Later versions may add checks.
+    /// The name of the check, such as "clock" or "disk_space". The reference of `flotte ctl doctor` lists them. Later versions may add some.
     pub check: String,
     /// How bad it is.
     pub verdict: Verdict,
