@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_a_session_fences_only_the_topics_that_it_uses_again() {
+    fn a_fence_by_topic_covers_only_the_topics_that_have_raised_it() {
         let mut fences = Fences::default();
         let passes = |fences: &mut Fences, now_ms| {
             ["a", "b", "c"].map(|topic| fences.admit_message(&plain(origin(4, ""), topic), now_ms))

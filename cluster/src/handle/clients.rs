@@ -15,7 +15,6 @@ use flotte_cluster_steps::clients::publisher::limits::KICK_WAIT;
 use flotte_cluster_steps::proposer::Patience;
 use flotte_cluster_steps::refused::Refused;
 use flotte_cluster_types::id::{GroupId, NodeId};
-use flotte_cluster_types::level::FeatureLevel;
 use flotte_proto::session_command::Command;
 use flotte_proto::sessions_request::Ask;
 use flotte_proto::{
@@ -147,8 +146,6 @@ impl Clients<'_> {
         let is_handed_over = self
             .await_previous(&incarnation, &open.client, kicked.clone(), &reply)
             .await;
-        let has_fences =
-            open.queue.is_some() || self.cluster.feature_level() >= FeatureLevel::FULL_FENCES;
         let mut durable = None;
         if reply.durable {
             let opened =
@@ -172,7 +169,7 @@ impl Clients<'_> {
             session_present: reply.session_present,
             incarnation: incarnation.me.incarnation,
             drops_will: reply.drops_will,
-            overtakes: reply.overtakes || has_fences && !is_handed_over,
+            overtakes: reply.overtakes || open.queue.is_some() && !is_handed_over,
             ordered_topics: reply.ordered_topics,
             older_ordered_topics: reply.older_ordered_topics,
             durable,
@@ -292,7 +289,7 @@ impl Clients<'_> {
         drop(reserved.opening);
     }
 
-    /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](FeatureLevel::WILL_CHANGES).
+    /// Commits a change of the will of a client of `user`. The cluster must have [`WILL_CHANGES`](flotte_cluster_types::level::FeatureLevel::WILL_CHANGES).
     pub async fn change_will(
         self,
         change: ChangeWill,
@@ -303,7 +300,7 @@ impl Clients<'_> {
         self.change_client(&client, user, bytes, command).await
     }
 
-    /// Stores a topic id of a client of `user`. The cluster must have [`SN_SESSIONS`](FeatureLevel::SN_SESSIONS).
+    /// Stores a topic id of a client of `user`. The cluster must have [`SN_SESSIONS`](flotte_cluster_types::level::FeatureLevel::SN_SESSIONS).
     pub async fn store_topic_id(
         self,
         store: StoreTopicId,
@@ -339,7 +336,7 @@ impl Clients<'_> {
     }
 
     /// Asks for the presence events of an open connection. The cluster must have
-    /// [`PRESENCE`](FeatureLevel::PRESENCE).
+    /// [`PRESENCE`](flotte_cluster_types::level::FeatureLevel::PRESENCE).
     pub async fn begin_presence(self, client: Bytes, epoch: u64) -> Result<(), Refused> {
         let (incarnation, node) = (
             self.cluster.incarnation()?,

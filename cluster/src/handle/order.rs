@@ -54,13 +54,12 @@ impl PublisherOrder<'_> {
     }
 
     /// Tells the later connections of a client to order their publishes on a topic. The call proposes the command. Resolves once
-    /// they know, or to `false` if one has already published on the topic directly. With `yields`, it is `false` if one exists.
+    /// they know, or to `false` if one has already published on the topic directly.
     pub fn order_topic(
         self,
         topic: &TopicName,
         client: &[u8],
         epoch: u64,
-        yields: bool,
     ) -> BoxFuture<'static, bool> {
         let order = OrderTopic {
             client: client.to_vec().into(),
@@ -72,7 +71,6 @@ impl PublisherOrder<'_> {
         Box::pin(async move {
             match stored.await.map(|reply| reply.newer_at) {
                 Some(0) => true,
-                Some(_) if yields => false,
                 home => {
                     cluster
                         .order()

@@ -161,7 +161,8 @@ impl FeatureLevel {
     /// attempt.
     pub const STEADY_ORDER: FeatureLevel = FeatureLevel(11);
 
-    /// Clients without a session and repeats from the outbox raise fences, and an ordered message takes its fence through the queue.
+    /// Repeats from the outbox raise fences, and an ordered message takes its fence through the queue. A client without a
+    /// session overtakes after the death of its node.
     pub const FULL_FENCES: FeatureLevel = FeatureLevel(11);
 
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.

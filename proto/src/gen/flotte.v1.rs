@@ -1651,7 +1651,7 @@ pub struct Origin {
     /// With `early`: no node that is Up has early messages of previous connections. From now on they are rejected.
     #[prost(bool, tag = "5")]
     pub overtakes_early: bool,
-    /// Since level 11, with `overtakes`: only messages on the same topic are rejected. Their client has no session, so it repeats none.
+    /// Since level 11, with `overtakes`: only messages on the same topic are rejected.
     #[prost(bool, tag = "6")]
     pub by_topic: bool,
     /// Since level 11: the message is a QoS 2 publish from an outbox. It is never rejected. If it is retained, the client's earlier
@@ -2780,7 +2780,7 @@ pub struct OpenReply {
     /// With `queue`: the group stores the session, whether new or resumed.
     #[prost(bool, tag = "10")]
     pub durable: bool,
-    /// Messages published on the client's previous connections may still be in flight. Below level 11, only with `queue`.
+    /// With `queue`: messages published on the client's previous connections may still be in flight.
     #[prost(bool, tag = "11")]
     pub overtakes: bool,
     /// Since level 10: the topics of the client's earlier `OrderTopic` commands.

@@ -51,7 +51,10 @@ impl Router {
         (self.cluster.feature_level() >= FeatureLevel::FULL_FENCES).then(|| {
             Box::new(QueuedOrigin {
                 publisher: publisher_hash(message.publisher.as_bytes()),
-                origin: Some(origin),
+                origin: Some(Origin {
+                    by_topic: true,
+                    ..origin
+                }),
                 routed_ms: self.cluster.order().now_ms(),
             })
         })
@@ -105,22 +108,27 @@ impl Router {
         let client = message.publisher.as_bytes();
         let topic = message.topic.as_str().as_bytes();
         // The fence comes first, and `order_topic` reads it last. So one of the two calls sees the other.
-        if let Some(origin) = message.origin
-            && origin.overtakes
-            && matched.is_stored(QoS::AtLeastOnce)
-        {
-            let is_full = self.fences.lock().len() >= FENCES_MAX;
-            let fenced = if is_full {
-                ALL_TOPICS
-            } else {
-                topic_hash(topic)
-            };
-            let key = topic_fence(client, fenced);
-            self.with_fences(|fences| fences.admit(&key, origin.epoch, true, now_ms()));
+        if matched.is_stored(QoS::AtLeastOnce) {
+            self.fence_topic(message);
         }
         let announced = self.announced_topics.get();
         announced.is_some_and(|all| all.read().contains(client, topic))
             || self.cluster.order().was_ordered(&message.topic, client)
+    }
+
+    /// Notes that a QoS 0 message may take the direct way. No earlier connection of its client can order the topic from now on.
+    pub fn fence_topic(&self, message: &Outgoing) {
+        let Some(origin) = message.origin.filter(|origin| origin.overtakes) else {
+            return;
+        };
+        self.with_fences(|fences| {
+            let topic = match fences.len() < FENCES_MAX {
+                true => topic_hash(message.topic.as_str().as_bytes()),
+                false => ALL_TOPICS,
+            };
+            let key = topic_fence(message.publisher.as_bytes(), topic);
+            fences.admit(&key, origin.epoch, true, now_ms())
+        });
     }
 
     fn pass_fences(&self, message: &Arrival<'_>) -> bool {

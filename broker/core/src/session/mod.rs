@@ -206,11 +206,9 @@ impl Session {
     /// Returns the origin for a message from the connection with this epoch.
     pub fn origin(&self, epoch: u64) -> Origin {
         let until_s = self.overtakes_until_s.load(Ordering::Relaxed);
-        let overtakes = until_s != 0 && now_ms() / 1_000 < u64::from(until_s);
         Origin {
             epoch,
-            overtakes,
-            by_topic: overtakes && !self.is_durable(),
+            overtakes: until_s != 0 && now_ms() / 1_000 < u64::from(until_s),
             ..Origin::default()
         }
     }

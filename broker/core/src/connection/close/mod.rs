@@ -129,7 +129,9 @@ impl Connection {
         let shared = &self.worker.shared;
         let early_acks = self.rare.as_mut().and_then(|rare| rare.early_acks.take());
         let is_committed = early_acks.is_none_or(|all| all.close(shared));
-        let is_resumed = *end == End::TakenOver || self.session.is_resumable();
+        let is_taken_over = *end == End::TakenOver;
+        let is_resumed =
+            is_taken_over && self.session.outlives_connection() || self.session.is_resumable();
         let own = self.publisher.handle_end(is_resumed);
         let orphans = route_later(
             &self.worker,
@@ -139,8 +141,8 @@ impl Connection {
         let in_flight = InFlight {
             has_orphans: orphans.is_some(),
             is_repeated: self.session.is_resumable(),
-            is_recent: *end == End::TakenOver
-                || self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
+            is_taken_over,
+            is_recent: self.worker.wheel.now_ms() < self.timeouts.silent_since_ms() + IN_FLIGHT_MS,
             is_uncommitted: !is_committed
                 || !self.session.inbound().lock().is_settled()
                 || shared

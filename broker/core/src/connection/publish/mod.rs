@@ -368,11 +368,7 @@ impl Connection {
         let order = self.publisher.handle_topic(&topic, publish.qos);
         if order == TopicOrder::Unreported {
             let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
-            drop(
-                cluster
-                    .order()
-                    .order_topic(&topic, client, self.epoch, false),
-            );
+            drop(cluster.order().order_topic(&topic, client, self.epoch));
         }
         Outgoing {
             content: Message {

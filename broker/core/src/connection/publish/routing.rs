@@ -180,6 +180,10 @@ impl Committer for Routing<'_> {
             self.await_groups(ticket, Groups::from_iter([stored.session().group()]));
             return Pending::Qos2(commit);
         }
+        if message.route_qos() == QoS::AtMostOnce {
+            // The store decides its way now, however long it then waits.
+            shared.router.fence_topic(message);
+        }
         let command = retain_command(message, refusal);
         let progress = Arc::clone(client.session) as Arc<dyn Progress>;
         let span = shared.router.tracer().commit(message, Store::Retained);
@@ -231,12 +235,9 @@ pub(super) fn facts_of<M: Borrow<Matched>>(
 
 pub(super) fn report_order(cluster: &Cluster, message: &Outgoing) -> Pending {
     let epoch = message.origin.map_or(u64::MAX, |origin| origin.epoch);
-    let report = cluster.order().order_topic(
-        &message.topic,
-        message.publisher.as_bytes(),
-        epoch,
-        !message.retain,
-    );
+    let report = cluster
+        .order()
+        .order_topic(&message.topic, message.publisher.as_bytes(), epoch);
     // Only the first publish is polled, and the reports must not wait for each other.
     Pending::Report(tokio::spawn(report))
 }

@@ -140,8 +140,7 @@ impl GroupState {
             reply.unsettled_at = old.opened_by.0;
         }
         client.unsettled_until_ms = old.unsettled_until_ms;
-        let has_fences = open.queue.is_some() || self.sessions.level >= FeatureLevel::FULL_FENCES;
-        reply.overtakes = has_fences && old.unsettled_until_ms > self.time_ms;
+        reply.overtakes = open.queue.is_some() && old.unsettled_until_ms > self.time_ms;
         self.fire_overdue_will(&open.client, &mut old, effects);
         client.session = self.resume(open, &mut old, effects);
         reply.session_present = !open.clean && is_at_home || client.session.is_some();

@@ -35,8 +35,7 @@ pub trait Driver {
     fn finish(&mut self, publish: Self::Publish, why: Unrouted);
     /// Tells whether the acknowledgement of a publish can carry a reason code.
     fn can_refuse(&self, publish: &Self::Publish) -> bool;
-    /// Begins [`Wait::Report`]. It must make progress although nobody watches its token. For a message that is not retained, it
-    /// fails if the client has a newer connection: the store may already have sent a message of that one on the direct way.
+    /// Begins [`Wait::Report`]. It must make progress although nobody watches its token.
     fn report_order(&mut self, publish: &Self::Publish) -> Self::Token;
     /// Begins [`Wait::Links`]. Returns `None` if no message can be on the direct way.
     fn flush_links(&mut self, publish: &Self::Publish) -> Option<Self::Token>;

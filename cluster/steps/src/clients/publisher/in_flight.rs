@@ -14,16 +14,15 @@ pub struct InFlight {
     pub has_ordered_qos0: bool,
     /// The links that may still carry its messages.
     pub links: Links,
-    /// One of those may be QoS 0, and the client goes on: it has a session, or a new connection. To note this for every other client
-    /// would make each short visit leave a record.
-    pub has_direct_qos0: bool,
 
     // The driver knows the rest.
     /// A task routes some of the waiting publishes.
     pub has_orphans: bool,
-    /// The last packet came within [`IN_FLIGHT_MS`](super::limits::IN_FLIGHT_MS), or the next connection is there already.
+    /// The last packet came within [`IN_FLIGHT_MS`](super::limits::IN_FLIGHT_MS).
     pub is_recent: bool,
-    /// The client has a session, so it repeats the publishes that have no acknowledgement.
+    /// The next connection is there already.
+    pub is_taken_over: bool,
+    /// The client has a session, so it must repeat the publishes that have no acknowledgement.
     pub is_repeated: bool,
     /// A publish has no acknowledgement yet, or got it before its commit. Or an earlier connection at this node has left
     /// such publishes, and the group does not know that yet.
@@ -66,9 +65,12 @@ impl InFlight {
             || self.has_ordered_qos0
             || self.retained == RetainedInFlight::Qos0;
         let must_wait = match scope {
-            Scope::Fence => is_unsettled || self.has_direct_qos0,
+            // QoS 0 on a link does not count. A fence would drop messages that are only slow.
+            Scope::Fence => is_unsettled,
             Scope::Handover => {
-                let has_qos0 = self.is_recent && (self.has_ordered_qos0 || self.has_direct_qos0);
+                let may_be_fenced = self.is_taken_over || is_unsettled;
+                let has_qos0 = self.has_ordered_qos0 && (self.is_recent || self.is_taken_over)
+                    || self.links.has_qos0() && may_be_fenced;
                 let is_final = self.is_uncommitted && !self.is_repeated;
                 self.has_orphans || has_qos0 || is_final || has_retained
             }
@@ -153,7 +155,7 @@ impl Links {
         self.0 & Self::bit_of(node) != 0
     }
 
-    pub(super) fn has_qos0(self) -> bool {
+    fn has_qos0(self) -> bool {
         self.0 & Self::QOS0 != 0
     }
 

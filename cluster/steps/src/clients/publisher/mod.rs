@@ -296,7 +296,6 @@ impl<P: Publish, T> Publisher<P, T> {
     pub fn handle_end(&mut self, is_resumed: bool) -> InFlight {
         let on_links = InFlight {
             links: self.links,
-            has_direct_qos0: is_resumed && self.links.has_qos0(),
             ..InFlight::default()
         };
         let Some(state) = &mut self.state else {

@@ -635,22 +635,23 @@ fn each_scope_waits_only_for_what_it_could_overtake() {
 
 #[test]
 fn the_next_connection_waits_for_all_on_the_links_that_nobody_repeats() {
-    let waiters = |qos, is_resumed, driver_knows: fn(&mut InFlight)| {
+    let waiters = |qos, driver_knows: fn(&mut InFlight)| {
         let mut rig = Rig::default();
         rig.script.has_link = true;
-        let mut in_flight = rig.publish("t", qos).publisher.handle_end(is_resumed);
+        let mut in_flight = rig.publish("t", qos).publisher.handle_end(true);
         assert!(in_flight.links.contains(NodeId(7)) && !in_flight.links.contains(NodeId(8)));
         driver_knows(&mut in_flight);
         [Scope::Fence, Scope::Handover, Scope::Will].map(|scope| !in_flight.is_settled(scope))
     };
-    let recent = |all: &mut InFlight| all.is_recent = true;
-    assert_eq!(waiters(Q0, true, recent), [true, true, false]);
-    assert_eq!(waiters(Q0, true, |_| ()), [true, false, false]);
-    assert_eq!(waiters(Q0, false, recent), [false; 3], "a short visit");
-    assert_eq!(waiters(Q1, true, recent), [false; 3]);
-    assert!(waiters(Q1, false, |all| all.is_uncommitted = true)[1]);
-    assert!(
-        !waiters(Q1, true, |all| (all.is_uncommitted, all.is_repeated) =
-            (true, true))[1]
+    let taken_over = |all: &mut InFlight| all.is_taken_over = true;
+    assert_eq!(waiters(Q0, taken_over), [false, true, false]);
+    assert_eq!(waiters(Q1, taken_over), [false; 3]);
+    assert_eq!(
+        waiters(Q0, |all| all.is_recent = true),
+        [false; 3],
+        "a short visit"
     );
+    assert!(waiters(Q1, |all| all.is_uncommitted = true)[1]);
+    let repeated = |all: &mut InFlight| (all.is_uncommitted, all.is_repeated) = (true, true);
+    assert!(!waiters(Q1, repeated)[1] && waiters(Q0, repeated)[1]);
 }

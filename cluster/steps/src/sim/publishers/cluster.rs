@@ -371,7 +371,11 @@ impl World {
             self.dequeue(move |world| {
                 if queued.content.is_ordered {
                     let fences = &mut world.cluster.subscribers_node.fences;
-                    queued.passes(fences, queued.origin, world.now_ms);
+                    let origin = queued.origin.map(|origin| Origin {
+                        by_topic: true,
+                        ..origin
+                    });
+                    queued.passes(fences, origin, world.now_ms);
                 }
                 world.receive(Subscriber::Durable, id, retain);
             });
@@ -393,16 +397,23 @@ impl World {
 
     /// Tells whether a plain QoS 0 message follows ordered ones, as the router does.
     pub fn is_topic_ordered(&mut self, node: usize, topic: usize, origin: Origin) -> bool {
-        let (cluster, name) = (&mut self.cluster, TOPICS[topic].as_bytes());
-        if origin.overtakes {
-            cluster.nodes[node]
-                .fences
-                .admit(name, origin.epoch, true, self.now_ms);
-        }
+        self.fence_topic(node, topic, origin);
+        let (cluster, name) = (&self.cluster, TOPICS[topic].as_bytes());
         cluster.nodes[node].announced.contains(&topic)
             || cluster
                 .mixed
                 .was_ordered(name, &CLIENT, cluster.retained[topic].as_ref())
+    }
+
+    /// Notes that a message may take the direct way.
+    pub fn fence_topic(&mut self, node: usize, topic: usize, origin: Origin) {
+        let fences = &mut self.cluster.nodes[node].fences;
+        fences.admit(
+            TOPICS[topic].as_bytes(),
+            origin.epoch,
+            origin.overtakes,
+            self.now_ms,
+        );
     }
 
     /// Tells the later connections that a topic is ordered. `then` gets `false` if one has already taken the direct way.
@@ -411,7 +422,6 @@ impl World {
         node: usize,
         topic: usize,
         epoch: u64,
-        yields: bool,
         then: impl FnOnce(&mut Self, bool) + 'static,
     ) {
         let name = TOPICS[topic].as_bytes();
@@ -428,7 +438,7 @@ impl World {
                 let Some(home) = (reply.newer_at as usize).checked_sub(1) else {
                     return then(world, true);
                 };
-                if yields || !world.cluster.nodes[node].order_topic(topic, epoch, world.now_ms) {
+                if !world.cluster.nodes[node].order_topic(topic, epoch, world.now_ms) {
                     return then(world, false);
                 }
                 let (open, is_in_time) = (Rc::new(Cell::new(NODES - 1)), Rc::new(Cell::new(true)));

@@ -127,7 +127,7 @@ impl World {
         let open = Open {
             client: CLIENT,
             clean: !is_durable,
-            queue: is_durable.then(limits),
+            queue: Some(limits()),
             expiry_s: if is_durable { 3_600 } else { 0 },
             will: will.map(|id| self.outbox_message(id)),
             displaces: self.cluster.group.last_epoch(),
@@ -174,6 +174,11 @@ impl World {
                 planned.node, reply.epoch
             )
         });
+        let displaced = reply.former.map(|_| visit - 1);
+        let fenced = (0..visit).filter(|older| overtakes || displaced == Some(*older));
+        self.oracle
+            .followers
+            .extend(fenced.map(|older| (older, visit)));
         let will = planned.will.map(|id| self.plan.messages[id]);
         let ordered_will = will
             .filter(|will| will.qos > QoS::AtMostOnce)
@@ -189,7 +194,6 @@ impl World {
             origin: Origin {
                 epoch: reply.epoch,
                 overtakes,
-                by_topic: !self.plan.is_durable,
                 ..Origin::default()
             },
             is_open: true,
@@ -325,14 +329,12 @@ impl World {
             .any(|one| one.node == node && one.has_uncommitted());
         let connection = &mut self.connections[visit];
         connection.is_open = false;
-        let own = connection
-            .publisher
-            .handle_end(end == End::TakenOver || self.plan.is_durable);
+        let own = connection.publisher.handle_end(self.plan.is_durable);
         let here = &self.cluster.nodes[node];
         let in_flight = InFlight {
             has_orphans: !connection.publisher.is_empty(),
-            is_recent: end == End::TakenOver
-                || self.now_ms < connection.last_read_ms + IN_FLIGHT_MS,
+            is_taken_over: end == End::TakenOver,
+            is_recent: self.now_ms < connection.last_read_ms + IN_FLIGHT_MS,
             is_repeated: self.plan.is_durable,
             is_uncommitted: connection.unacknowledged > 0 || has_uncommitted,
             retained: here.retained_in_flight(),
@@ -480,7 +482,7 @@ impl World {
             .publisher
             .handle_topic(&sent.content.topic, sent.drawn.qos);
         if order == TopicOrder::Unreported {
-            self.order_topic(node, sent.drawn.topic, origin.epoch, false, |_, _| ());
+            self.order_topic(node, sent.drawn.topic, origin.epoch, |_, _| ());
         }
         sent.content.is_ordered = order != TopicOrder::Plain;
         self.note(|| format!("visit {visit} reads m{id}: {:?}", sent.drawn));
@@ -735,7 +737,6 @@ impl Driver for Run<'_> {
             *node,
             sent.drawn.topic,
             origin.epoch,
-            !sent.content.retain,
             move |_, is_in_time| {
                 ended.end(if is_in_time {
                     Done::Over
@@ -772,6 +773,12 @@ impl Committer for Run<'_> {
             self.connection().origin.epoch,
         );
         let (ended, mut copy) = (token.clone(), sent.clone());
+        if let Some(origin) = sent
+            .origin
+            .filter(|_| sent.content.route_qos() == QoS::AtMostOnce)
+        {
+            self.world.fence_topic(node, sent.drawn.topic, origin);
+        }
         let is_late = sent.drawn.is_large || wait == Wait::Qos2 && sent.content.retain;
         sent.routing = sent
             .content

@@ -1,7 +1,7 @@
 //! Judges what the subscribers have received, at the end of a seed.
 //!
-//! It allows what `deploy/docs/internals/order.md` allows under "Fences": an early message may come late, and so may the plain QoS 0
-//! of a client without a session.
+//! It allows what `deploy/docs/internals/order.md` allows under "Fences": an early message may come late, and so may plain QoS 0
+//! whose connection has ended in an orderly way.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +32,8 @@ pub struct Oracle {
     pub at_group: BTreeSet<usize>,
     /// The messages whose acknowledgement does not wait for the group.
     pub early: BTreeSet<usize>,
+    /// Each visit with a later one that has displaced it, or that overtakes.
+    pub followers: BTreeSet<(usize, usize)>,
     read: BTreeSet<usize>,
     /// The messages that have taken the direct way.
     direct: BTreeSet<usize>,
@@ -88,11 +90,12 @@ impl Oracle {
             })?;
         }
         for id in self.read.iter().filter(|id| {
-            is_calm && plan.messages[**id].qos == QoS::AtMostOnce && plan.messages[**id].retain
+            let is_final = plan.messages[**id].qos == QoS::AtMostOnce || !plan.is_durable;
+            is_calm && is_final && plan.messages[**id].retain
         }) {
             expect(
                 has(*id),
-                "P6: a retained QoS 0 message outlives its connection",
+                "P6: a retained message that nobody repeats outlives its connection",
                 || format!("m{id}"),
             )?;
         }
@@ -163,7 +166,7 @@ impl Oracle {
         } else {
             let is_plain = self.direct.contains(&then_id) && !older.retain;
             let is_promised = is_same_stream
-                && (plan.is_durable || !is_plain)
+                && (!is_plain || self.followers.contains(&(older.visit, newer.visit)))
                 && !self.may_be_late(plan, then_id, first_id);
             expect(
                 !is_promised,

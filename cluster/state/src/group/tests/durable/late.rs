@@ -108,18 +108,21 @@ fn a_publisher_overtakes_unless_its_previous_connection_was_settled() {
 }
 
 #[test]
-fn a_publisher_without_a_session_overtakes_from_level_11_on() {
+fn a_publisher_without_a_session_overtakes_after_the_death_of_its_node() {
     for level in [FeatureLevel::SCOPED_FENCES, FeatureLevel::FULL_FENCES] {
         let (mut rig, is_fenced) = (Rig::default(), level == FeatureLevel::FULL_FENCES);
         rig.older_level = Some(level.number());
-        rig.open(A, open(true, 0));
-        assert_eq!(rig.open(B, open(true, 0)).overtakes, is_fenced);
-        rig.now_ms += crate::fences::FENCED_MS;
+        let clean = || Open {
+            clean: true,
+            expiry_s: 0,
+            ..durable("c")
+        };
+        rig.open(B, clean());
         let offline = rig
             .state
             .orphans(|node| node != B, 1, &mut Default::default());
         rig.run(A, offline[0].clone());
-        assert_eq!(rig.open(A, open(true, 0)).overtakes, is_fenced);
+        assert_eq!(rig.open(A, clean()).overtakes, is_fenced);
     }
 }
 
