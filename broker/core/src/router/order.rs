@@ -18,8 +18,8 @@ const FENCES_MAX: usize = 65_536;
 const ALL_TOPICS: u32 = 1;
 
 impl Router {
-    /// Tells whether this node has seen a message from a newer connection of the same publisher, or one from the outbox that replaces this one.
-    /// Ask it before each delivery: such a message is dropped, and must not be acknowledged.
+    /// Tells whether this node has seen a message from a newer connection of the same publisher, or one from the outbox that replaces this
+    /// one. Ask it before each delivery: such a message is dropped, and must not be acknowledged.
     pub fn is_overtaken(&self, message: &Outgoing) -> bool {
         let Some(origin) = message.origin else {
             return false;
@@ -29,11 +29,13 @@ impl Router {
         if !(is_fenced || origin.will || message.retain) {
             return false;
         }
+        // The outbox repeats a message with a key. To refuse its first attempt would only let the next key pass it.
+        let is_first_attempt = message.dedup_key.is_some() && !origin.repeat;
         let is_overtaken = !self.pass_fences(&Arrival {
             publisher: &publisher_hash(message.publisher.as_bytes()).to_be_bytes(),
             origin,
             topic: message.topic.as_str().as_bytes(),
-            retain: message.retain,
+            retain: message.retain && !is_first_attempt,
             version: message.retain_index,
         });
         if is_overtaken {

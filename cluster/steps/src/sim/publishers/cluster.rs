@@ -289,11 +289,7 @@ impl World {
     /// Sends a message to its destinations. `for_group` is its origin there. Returns `None` if its own node has fenced it.
     pub fn route(&mut self, node: usize, sent: Sent, for_group: Option<Origin>) -> Option<Replies> {
         let (id, is_direct) = (sent.id, sent.content.route_qos() == QoS::AtMostOnce);
-        if !sent.passes(
-            &mut self.cluster.nodes[node].fences,
-            sent.origin,
-            self.now_ms,
-        ) {
+        if !sent.passes_node(&mut self.cluster.nodes[node].fences, self.now_ms) {
             self.note(|| format!("m{id} is fenced at its node"));
             return None;
         }
@@ -344,7 +340,7 @@ impl World {
     /// Takes a message at the subscribers' node.
     fn deliver(&mut self, sent: &Sent) -> bool {
         let node = &mut self.cluster.subscribers_node;
-        if !sent.passes(&mut node.fences, sent.origin, self.now_ms) {
+        if !sent.passes_node(&mut node.fences, self.now_ms) {
             self.note(|| format!("m{} is fenced at the end of its link", sent.id));
             return false;
         }
@@ -581,6 +577,14 @@ impl World {
 }
 
 impl Sent {
+    /// At a node, the fences of retained messages spare the first attempt of a message with a key.
+    fn passes_node(&self, fences: &mut Fences, now_ms: u64) -> bool {
+        let mut copy = self.clone();
+        copy.content.retain &=
+            self.key.is_none() || self.origin.is_some_and(|origin| origin.repeat);
+        copy.passes(fences, self.origin, now_ms)
+    }
+
     fn passes(&self, fences: &mut Fences, origin: Option<Origin>, now_ms: u64) -> bool {
         origin.is_none_or(|origin| {
             let arrival = Arrival {
