@@ -14,6 +14,7 @@ pub const FENCED_MS: u64 = 60_000;
 const FREED_MAX: usize = 100;
 /// These follow the client id in the keys of its other fences. No client id contains a 0.
 const EARLY: &[u8] = b"\0e";
+const TOPIC: &[u8] = b"\0t";
 const WILL: &[u8] = b"\0w";
 const VERSION: &[u8] = b"\0v";
 
@@ -40,12 +41,7 @@ struct Fence {
     /// Lower epochs are refused. The fence of a repeat holds a version of a retained message here.
     epoch: u64,
     until_ms: u64,
-    topics: Topics,
 }
-
-/// A set of topics, with one bit for each of 64 classes. So a publisher has one fence, however many topics it uses.
-#[derive(Debug, Clone, Copy)]
-struct Topics(u64);
 
 /// What the fences need to know about a message.
 #[derive(Debug, Clone, Copy)]
@@ -56,14 +52,6 @@ pub struct Arrival<'a> {
     pub retain: bool,
     /// Its version in the retained store, or 0 if it has none yet.
     pub version: u64,
-}
-
-impl Topics {
-    const ALL: Self = Self(u64::MAX);
-
-    fn of(topic: &[u8]) -> Self {
-        Self(1 << (XxHash3_64::oneshot(topic) % 64))
-    }
 }
 
 impl<'a> Arrival<'a> {
@@ -106,13 +94,15 @@ impl Fences {
             return true;
         }
         self.advance(now_ms);
-        let is_late = self.is_fenced(message.publisher, origin.epoch, message.topic, now_ms);
+        let is_late = self.is_overtaken(message, now_ms);
         if origin.overtakes && !is_late {
-            let topics = match origin.by_topic {
-                true => Topics::of(message.topic),
-                false => Topics::ALL,
-            };
-            self.raise(message.publisher, origin.epoch, topics);
+            if origin.by_topic {
+                self.raise(&message.topic_key(TOPIC), origin.epoch);
+                // This refuses nothing. It tells that the publisher has fences for topics.
+                self.raise(message.publisher, 0);
+            } else {
+                self.raise(message.publisher, origin.epoch);
+            }
         }
         match origin.early {
             true => self.admit(
@@ -149,9 +139,9 @@ impl Fences {
             return true;
         }
         self.advance(now_ms);
-        let is_late = self.is_fenced(key, epoch, &[], now_ms);
+        let is_late = self.is_fenced(key, epoch, now_ms);
         if raises && !is_late {
-            self.raise(key, epoch, Topics::ALL);
+            self.raise(key, epoch);
         }
         !is_late
     }
@@ -159,32 +149,36 @@ impl Fences {
     /// Tells whether [`Fences::admit_message`] would refuse a message [for the store](Arrival::to_store). It raises no fence.
     pub fn would_refuse(&self, message: &Arrival<'_>, now_ms: u64) -> bool {
         let epoch = message.origin.epoch;
-        let is_fenced = |key: &[u8]| self.is_fenced(key, epoch, message.topic, now_ms);
+        let is_fenced = |key: &[u8]| self.is_fenced(key, epoch, now_ms);
         if message.is_from_outbox() || self.is_empty() {
             false
         } else if message.origin.early {
             is_fenced(&message.early_key())
         } else {
-            is_fenced(message.publisher) || is_fenced(&message.topic_key(WILL))
+            self.is_overtaken(message, now_ms) || is_fenced(&message.topic_key(WILL))
         }
     }
 
-    fn is_fenced(&self, key: &[u8], epoch: u64, topic: &[u8], now_ms: u64) -> bool {
-        self.publishers.get(key).is_some_and(|fence| {
-            epoch < fence.epoch
-                && now_ms < fence.until_ms
-                && fence.topics.0 & Topics::of(topic).0 != 0
-        })
+    /// Most publishers have no fence, and need no key for the topic.
+    fn is_overtaken(&self, message: &Arrival<'_>, now_ms: u64) -> bool {
+        let epoch = message.origin.epoch;
+        self.publishers.get(message.publisher).is_some()
+            && (self.is_fenced(message.publisher, epoch, now_ms)
+                || self.is_fenced(&message.topic_key(TOPIC), epoch, now_ms))
     }
 
-    /// A fence that is in force never becomes lower or narrower.
-    fn raise(&mut self, key: &[u8], epoch: u64, topics: Topics) {
+    fn is_fenced(&self, key: &[u8], epoch: u64, now_ms: u64) -> bool {
+        let fence = self.publishers.get(key);
+        fence.is_some_and(|fence| epoch < fence.epoch && now_ms < fence.until_ms)
+    }
+
+    /// A fence that is in force never becomes lower.
+    fn raise(&mut self, key: &[u8], epoch: u64) {
         let known = self.publishers.get(key);
         let known = known.filter(|fence| self.now_ms < fence.until_ms);
         let fence = Fence {
             epoch: known.map_or(epoch, |known| known.epoch.max(epoch)),
             until_ms: self.now_ms + FENCED_MS,
-            topics: Topics(known.map_or(0, |known| known.topics.0) | topics.0),
         };
         self.set(key, fence);
     }
@@ -210,7 +204,6 @@ impl Fences {
         let fence = Fence {
             epoch: record.epoch,
             until_ms: record.until_ms,
-            topics: Topics(!record.open_topics),
         };
         self.set(&record.publisher, fence);
     }
@@ -260,7 +253,6 @@ impl FrozenFences {
             publisher: bytes::Bytes::copy_from_slice(publisher),
             epoch: fence.epoch,
             until_ms: fence.until_ms,
-            open_topics: !fence.topics.0,
         })
     }
 }
@@ -383,6 +375,20 @@ mod tests {
         assert_eq!(passes(&mut restored, 0), [false, false, true]);
         fences.admit_message(&plain(origin(7, "overtakes topic"), "c"), FENCED_MS);
         assert_eq!(passes(&mut fences, FENCED_MS), [true, true, false]);
+    }
+
+    #[test]
+    fn the_fences_of_many_topics_refuse_no_message_on_another() {
+        let mut fences = Fences::default();
+        let mut admitted = |origin, kind| {
+            let topics = (0..1_000).map(|number| format!("{kind}/{number}"));
+            topics
+                .filter(|topic| fences.admit_message(&plain(origin, topic), 0))
+                .count()
+        };
+        assert_eq!(admitted(origin(5, "overtakes topic"), "status"), 1_000);
+        assert_eq!(admitted(origin(4, ""), "data"), 1_000);
+        assert_eq!(admitted(origin(4, ""), "status"), 0);
     }
 
     #[test]

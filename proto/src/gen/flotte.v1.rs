@@ -2333,9 +2333,6 @@ pub struct FenceRecord {
     pub epoch: u64,
     #[prost(uint64, tag = "3")]
     pub until_ms: u64,
-    /// Since level 11: a bit for each class of topics that the fence does not cover.
-    #[prost(fixed64, tag = "4")]
-    pub open_topics: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutboxKeysRecord {

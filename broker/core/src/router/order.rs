@@ -12,7 +12,7 @@ use metrics::counter;
 use super::{Matched, Outgoing, Router};
 use crate::session::now_ms;
 
-/// Beyond this many fences, a client gets one for [`ALL_TOPICS`].
+/// Beyond this many fences, a client gets one for all its topics.
 const FENCES_MAX: usize = 65_536;
 /// No topic has this hash.
 const ALL_TOPICS: u32 = 1;
@@ -136,7 +136,12 @@ impl Router {
     fn pass_fences(&self, message: &Arrival<'_>) -> bool {
         let is_fenced = message.origin.overtakes || self.has_fences.load(Ordering::Relaxed);
         let is_retained = message.retain || message.origin.will;
-        (!is_fenced || self.with_fences(|fences| fences.admit_origin(message, now_ms())))
+        let admit = |fences: &mut Fences| {
+            let mut message = *message;
+            message.origin.by_topic &= fences.len() < FENCES_MAX;
+            fences.admit_origin(&message, now_ms())
+        };
+        (!is_fenced || self.with_fences(admit))
             && (!is_retained
                 || self
                     .retained_fences

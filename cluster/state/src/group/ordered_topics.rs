@@ -9,7 +9,7 @@ use super::state::GroupState;
 use crate::client_topics::ClientTopics;
 use crate::fences::FENCED_MS;
 
-/// A CONNECT within this time after a Close with unsettled publishes waits for the handover.
+/// A CONNECT that overtakes waits for the handover if it comes within this time after a Close.
 pub const HANDOVER_MS: u64 = 250;
 
 /// A topic that it reports by mistake only takes the slower way.
@@ -38,10 +38,16 @@ impl GroupState {
         self.ordered_topics.latest(id)
     }
 
-    /// Tells whether a connection has just ended with publishes in flight. The next one then waits for the node of that connection.
+    /// Tells whether a connection has just ended, and the next one overtakes. That one then waits for the node of the previous one.
     pub(super) fn hands_over(&self, client: &Client) -> bool {
-        self.sessions.level >= FeatureLevel::ORDERED_MESSAGES
-            && self.time_ms + FENCED_MS < client.unsettled_until_ms + HANDOVER_MS
+        let is_recent = |since_ms| self.time_ms < since_ms + HANDOVER_MS;
+        let has_left_publishes = self.time_ms + FENCED_MS < client.unsettled_until_ms + HANDOVER_MS;
+        // The fence may be meant for an earlier connection. It would still drop what this one has on the links.
+        let is_unsettled = self.time_ms < client.unsettled_until_ms;
+        let has_just_ended = client.offline_since_ms.is_some_and(is_recent);
+        let level = self.sessions.level;
+        level >= FeatureLevel::ORDERED_MESSAGES && has_left_publishes
+            || level >= FeatureLevel::FULL_FENCES && is_unsettled && has_just_ended
     }
 
     /// No message waits for the `OrderTopic` of a will's topic. So an Open can overtake that command, or it can die with its node.

@@ -68,9 +68,9 @@ impl InFlight {
             // QoS 0 on a link does not count. A fence would drop messages that are only slow.
             Scope::Fence => is_unsettled,
             Scope::Handover => {
-                let may_be_fenced = self.is_taken_over || is_unsettled;
+                // This node cannot know whether a fence will follow: the next Open may be committed before the Close.
                 let has_qos0 = self.has_ordered_qos0 && (self.is_recent || self.is_taken_over)
-                    || self.links.has_qos0() && may_be_fenced;
+                    || self.links.has_qos0();
                 let is_final = self.is_uncommitted && !self.is_repeated;
                 self.has_orphans || has_qos0 || is_final || has_retained
             }

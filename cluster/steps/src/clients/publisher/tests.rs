@@ -646,11 +646,7 @@ fn the_next_connection_waits_for_all_on_the_links_that_nobody_repeats() {
     let taken_over = |all: &mut InFlight| all.is_taken_over = true;
     assert_eq!(waiters(Q0, taken_over), [false, true, false]);
     assert_eq!(waiters(Q1, taken_over), [false; 3]);
-    assert_eq!(
-        waiters(Q0, |all| all.is_recent = true),
-        [false; 3],
-        "a short visit"
-    );
+    assert_eq!(waiters(Q0, |_| ()), [false, true, false], "an orderly end");
     assert!(waiters(Q1, |all| all.is_uncommitted = true)[1]);
     let repeated = |all: &mut InFlight| (all.is_uncommitted, all.is_repeated) = (true, true);
     assert!(!waiters(Q1, repeated)[1] && waiters(Q0, repeated)[1]);

@@ -127,6 +127,23 @@ fn a_publisher_without_a_session_overtakes_after_the_death_of_its_node() {
 }
 
 #[test]
+fn a_connection_that_overtakes_waits_for_one_that_has_just_ended() {
+    use crate::fences::FENCED_MS;
+    use crate::group::HANDOVER_MS;
+    for (visit_ms, gap_ms, awaited) in
+        [(900, 0, B.node.0), (900, HANDOVER_MS, 0), (FENCED_MS, 0, 0)]
+    {
+        let mut rig = Rig::default();
+        rig.open(A, durable("c"));
+        let second = rig.open(B, durable("c"));
+        rig.now_ms += visit_ms;
+        rig.close(B, second.epoch, true);
+        rig.now_ms += gap_ms;
+        assert_eq!(rig.open(A, durable("c")).unsettled_at, awaited);
+    }
+}
+
+#[test]
 fn a_message_that_its_publisher_has_overtaken_is_not_queued() {
     let mut rig = Rig::default();
     let opened = rig.open(A, durable("c"));
