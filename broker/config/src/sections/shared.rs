@@ -33,6 +33,7 @@ section! {
     /// A topic waits for its member, and other topics pass.
     /// Under every strategy, a member loses its place if it acknowledges nothing for ten seconds while messages wait for it. With
     /// a cluster-wide queue, a member with a full window also loses it when that queue is half full and another member is idle.
+    /// With lanes, a silent member may first be sent further messages, and then keeps its place for about 25 seconds.
     "shared" {
         /// "round-robin": each member in turn, across the cluster. "random": a random member.
         /// "least-inflight": the member with the fewest unacknowledged messages. The node is chosen by the unacknowledged QoS 1
