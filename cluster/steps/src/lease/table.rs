@@ -167,8 +167,8 @@ impl<T> LeaseTable<T> {
             };
             up.iter().any(|up| up.node == node)
         });
-        self.cuts
-            .retain(|node| up.iter().any(|up| up.node.node == node));
+        // A report about an earlier incarnation says nothing about the new one.
+        self.cuts.retain(|node| self.watched.contains_key(&node));
         for up in up {
             let t_ns = up.down_after_ns.max(self.timing.down_after_ns);
             self.watched
@@ -743,6 +743,36 @@ mod tests {
             assert_eq!(table.handle_tick(now), []);
         }
         assert!(!table.is_cut(OTHER.node) && !table.is_cut(third.node));
+    }
+
+    /// The leader cannot call OTHER until `reached_at`. OTHER is silent, and comes Up again at `up_at`.
+    fn is_cut_after_a_restart(up_at: u64, reached_at: u64) -> bool {
+        let (mut table, newer) = (table(), NodeRef::new(2, 4));
+        for now in (50..=3 * T).step_by(50) {
+            if now == up_at {
+                table.handle_members(&served(&[ME, newer]), u64::MAX, now);
+            }
+            table.handle_tick(now);
+            if now >= up_at {
+                renew(&mut table, newer, 9, "other");
+            }
+            table.handle_renewal(Renewal {
+                node: ME,
+                applied: 9,
+                unreachable: Vec::from_iter((now < reached_at).then_some(OTHER.node)),
+                ticket: "me",
+            });
+            table.poll_read(now);
+            table.handle_read(Some(9), now);
+        }
+        table.is_cut(OTHER.node)
+    }
+
+    #[test]
+    fn the_time_in_which_a_node_was_away_is_no_cut() {
+        assert!(!is_cut_after_a_restart(T + 200, T + 200));
+        assert!(!is_cut_after_a_restart(T / 4, T + 200));
+        assert!(is_cut_after_a_restart(T / 4, 2 * T), "a cut of its own");
     }
 
     #[test]
