@@ -1,6 +1,6 @@
 // What surrounds every view: the navigation, the state of the cluster, the user, and the banner for a lost node.
 
-import { connection, hasToken, mayOperate } from "./api.js";
+import { connection, hasToken } from "./api.js";
 import { toasts } from "./dialog.js";
 import { focus, h } from "./dom.js";
 import { clock, plural } from "./format.js";
@@ -65,7 +65,7 @@ function clusterState({ node, nodes, may_be_old }) {
 }
 
 function user(signOut) {
-  const role = mayOperate() ? "operator" : "viewer, read only";
+  const role = connection.me.role === "viewer" ? "viewer, read only" : connection.me.role;
   return h(
     "div.user",
     muted(`${connection.me.who.replace(/^token:/, "")} · ${role}`),

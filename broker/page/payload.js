@@ -95,3 +95,14 @@ function hexDump(data) {
   }
   return lines.join("\n");
 }
+
+/**
+ * The payload of a record or an answer of the API.
+ * @param {{payload?: string, payload_base64?: string}} message
+ * @param {number} charsMax
+ * @returns {string}
+ */
+export function base64Of({ payload = "", payload_base64 }, charsMax) {
+  const data = new TextEncoder().encode(payload.slice(0, charsMax));
+  return payload_base64 ?? btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
+}

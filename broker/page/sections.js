@@ -1,9 +1,11 @@
 // All views, and their places in the navigation.
 
+import { ask } from "./views/ask.js";
 import { bans } from "./views/bans.js";
 import { bridges } from "./views/bridges.js";
 import { client } from "./views/client.js";
 import { clients } from "./views/clients.js";
+import { counts } from "./views/counts.js";
 import { listeners } from "./views/listeners.js";
 import { live } from "./views/live.js";
 import { nodes } from "./views/nodes.js";
@@ -50,6 +52,8 @@ export const SECTIONS = [
       { path: "topics", view: retained, tab: "Retained" },
       { path: "live", view: live, tab: "Live" },
       { path: "publish", view: publish, tab: "Publish" },
+      { path: "ask", view: ask, tab: "Ask a device" },
+      { path: "counts", view: counts, tab: "Counts" },
       { path: "receivers", view: receivers, tab: "Who gets it?" },
       { path: "trace", view: topicTrace, tab: "Trace" },
     ],

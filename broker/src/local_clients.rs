@@ -15,6 +15,7 @@ use flotte_cluster::wire::{
 use flotte_core::drain::rebalance;
 use flotte_core::metrics::{self, Count};
 use flotte_core::outbox;
+use flotte_core::router::deadline;
 use flotte_core::router::{Outgoing, Round, properties_from, qos_from, topic_from};
 use flotte_core::session::{Wake, flush_dirty, now_ms};
 use flotte_core::state::Shared;
@@ -53,10 +54,11 @@ impl Local for LocalClients {
         // Shared subscriptions detect duplicates separately: their copy may follow the ordinary copy, or be retried.
         let all = publish.all;
         let shares = publish.shares.clone();
-        let Some(message) = outgoing_from(publish) else {
+        let Some(mut message) = outgoing_from(publish) else {
             warn!("cannot decode a publish from another node");
             return Delivered::Enqueued;
         };
+        message.content.expires_at_ms = deadline::expires_at_ms(shared.cluster(), &message);
         if shared.router.is_overtaken(&message) {
             return Delivered::Overtaken;
         }

@@ -20,6 +20,7 @@ mod runtime;
 pub use flotte_cluster_backup as backup;
 pub use flotte_cluster_process::{allocator, clock, descriptors, eviction, log_limit, tick};
 pub use flotte_cluster_sink_catalog as sinks;
+pub use flotte_cluster_state::assemblies::PART_BYTES;
 pub use flotte_cluster_state::{fences, meta};
 pub use flotte_cluster_steps::{clients, lease};
 pub use flotte_cluster_types::{glob, id, level, problem};

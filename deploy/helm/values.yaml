@@ -197,7 +197,7 @@ admin:
       # Empty: the names of the headless Service and of the pods, and localhost.
       dnsNames: []
 
-# Sinks send messages to an HTTP service, PostgreSQL or Kafka.
+# Sinks send messages to an HTTP service, PostgreSQL or Kafka, or publish them in another shape.
 sinks:
   # The settings of each sink, by its name. A hook sets them after each install, upgrade and rollback. It never removes a sink.
   declared: {}

@@ -24,12 +24,14 @@ from schemathesis.specs.openapi import checks
 BASE = "/api/v1"
 ANSWER_CHECKS = [checks.status_code_conformance, checks.content_type_conformance, checks.response_schema_conformance]
 GENERATED_CHECKS = [check.__name__ for check in ANSWER_CHECKS] + ["unsupported_method", "negative_data_rejection", "ignored_auth"]
-# These change the membership, stop a node, flood its log or make it call any address. Only the walk sends them.
-DANGEROUS = "^(join|leave|recover|drain|setLogLevel|setSink)$"
+# These change the membership, stop a node, flood its log, make it call any address or wait for minutes. Only the walk sends them.
+DANGEROUS = "^(join|leave|recover|drain|setLogLevel|setSink|askDevice)$"
 EXAMPLES = 100 if os.environ.get("FLOTTE_LONG") == "1" else 5
 CONFIG = """
 [admin]
 tokens_file = "tokens"
+[metrics.topics]
+plant = "plant/#"
 [sparkplug]
 aware = true
 [cluster]
@@ -115,7 +117,7 @@ class Contract:
         for status in (202, 200):
             api("POST /shares/lanes", status, body={"filter": "$share/group/plant/#"})
         api("POST /shares/lanes", 404, body={"filter": "$share/none/plant/#"})
-        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces".split():
+        for name in "nodes groups listeners bridges certificates doctor clients top sessions shares retained retained/levels bans traces topic-counts".split():
             api.items(f"GET /{name}")
         for name in "status overview me rebalance cluster/shape openapi.json".split():
             api(f"GET /{name}")
@@ -170,6 +172,29 @@ class Contract:
             assert requests.delete(f"{api.url}{BASE}/sinks/hook/dead", headers=api.headers, timeout=30, **narrowed).status_code == 400
         api("DELETE /sinks/{name}/dead", 204, id="hook")
         api("DELETE /sinks/{name}", 204, id="hook")
+
+    def test_a_sink_that_publishes_answers_a_request(self):
+        api = self.api
+        target = {"topic": "echo/reply", "payload": "{{ json + 1 }}", "retain": "same"}
+        api("POST /sinks", 201, body={"name": "echo", "topics": ["echo/cmd"], "when": "json > 0", "publish": target})
+        assert api("POST /sinks/{name}/render", id="echo", body={"topic": "echo/cmd", "payload": "1"})["outputs"]
+        request = {"topic": "echo/cmd", "response_topic": "echo/reply"}
+        assert api("POST /requests", body=request | {"payload": "1", "timeout_ms": 50_000})["payload"] == "2"
+        api("POST /requests", 504, body=request | {"payload": "0", "timeout_ms": 50})
+        api("DELETE /sinks/{name}", 204, id="echo")
+        api("POST /requests", 404, body=request)
+
+    def test_the_token_of_a_publisher_opens_three_operations(self):
+        token = self.processes.run(self.flotte, "token", "new", "tokens", "backend", "--role=publisher").strip()
+
+        def status(method, path):
+            url = self.api.url + re.sub(r"{\w+}", "x", path)
+            return requests.request(method, url, headers={"Authorization": f"Bearer {token}"}, timeout=30).status_code
+
+        wait_for(lambda: [] if status("get", f"{BASE}/me") == 200 else ["the token is unknown"])
+        operations = [(method, path) for path, methods in self.api.document["paths"].items() for method in methods]
+        opened = {path.removeprefix(BASE) for method, path in operations if status(method, path) != 403}
+        assert opened == {"/me", "/publish", "/requests"}, opened
 
     def test_errors_of_the_framework_are_problem_documents(self):
         json_type = {"Content-Type": "application/json"}

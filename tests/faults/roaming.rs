@@ -1,7 +1,7 @@
 //! A simple client that outlives the faults of its nodes.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotte_tests::{Client, Received, Version, connect};
 use tokio::time::sleep;
@@ -12,6 +12,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// A client with a durable session that moves on to the next node after any failure.
 pub struct Roaming {
     pub client: Client,
+    /// The present connection did not exist before this time.
+    pub dialed_at: Instant,
     addresses: Vec<SocketAddr>,
     id: String,
 }
@@ -19,26 +21,28 @@ pub struct Roaming {
 impl Roaming {
     pub async fn new(addresses: &[SocketAddr], id: String) -> Roaming {
         let mut addresses = addresses.to_vec();
-        let client = Self::connect(&mut addresses, &id).await;
+        let (client, dialed_at) = Self::connect(&mut addresses, &id).await;
         Roaming {
             client,
+            dialed_at,
             addresses,
             id,
         }
     }
 
     async fn reconnect(&mut self) {
-        self.client = Self::connect(&mut self.addresses, &self.id).await;
+        (self.client, self.dialed_at) = Self::connect(&mut self.addresses, &self.id).await;
     }
 
-    async fn connect(addresses: &mut [SocketAddr], id: &str) -> Client {
+    async fn connect(addresses: &mut [SocketAddr], id: &str) -> (Client, Instant) {
         loop {
             addresses.rotate_left(1);
+            let dialed_at = Instant::now();
             if let Ok(mut client) = Client::try_dial(addresses[0], Version::V311).await {
                 client.patience = PATIENCE;
                 client.try_send(connect(id).resume()).await.ok();
                 if matches!(client.next_or_end().await, Ok(Some(answer)) if answer.reason() == 0) {
-                    return client;
+                    return (client, dialed_at);
                 }
             }
             sleep(Duration::from_millis(50)).await;

@@ -137,6 +137,8 @@ export async function startCluster() {
             [acl]
             file = "acl.toml"
             default = "allow"
+            [metrics.topics]
+            pressure = "plant/+/pressure"
             [session]
             queue_max_messages = 400
             [[listener]]

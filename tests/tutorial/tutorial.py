@@ -1,10 +1,10 @@
-"""Follows the tutorial as a reader does, in a temporary folder and on free ports.
+"""Follows pages of the manual as a reader does, in a temporary folder and on free ports.
 
-Usage: tutorial.py PAGE FLOTTE VENV NODE_MODULES
+Usage: tutorial.py FLOTTE VENV NODE_MODULES PAGE...
 
 A `python` or `js` block is saved under the name in its first line. In a `console` block, a line that begins with `$ ` is a
 command, and the lines below it are its output, where `...` stands for any text. Lines that are indented by four spaces
-continue a command. VENV and NODE_MODULES hold what the `sh` blocks install.
+continue a command. A command that ends with ` &` runs until the end of the page. VENV and NODE_MODULES hold what the `sh` blocks install.
 """
 
 import contextlib
@@ -25,6 +25,7 @@ import node_logs
 TIMEOUT_S = 60
 # The ports of the first node on the page. `flotte dev` adds 10,000 for each further node.
 PORT_FLAGS = {"--mqtt-port": 1883, "--cluster-port": 7883, "--admin-port": 8080}
+WEBHOOK_PORT = "9000"
 NODE_OFFSETS = (0, 10_000, 20_000)
 # Above the default: the load of other tests must not make a node lose its lease.
 DOWN_AFTER_MS = 6_000
@@ -36,6 +37,7 @@ class Reader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.dev: subprocess.Popen[bytes] | None = None
+        self.programs: list[subprocess.Popen[bytes]] = []
         self.ports: dict[str, str] = {}
         # Commands that begin like this are repeated until their output matches.
         self.repeated: tuple[str, ...] = ()
@@ -98,6 +100,9 @@ class Reader:
 
     def run(self, command: str) -> tuple[int, str]:
         command = self.with_real_ports(command).replace("PID", self.first_pid)
+        if command.endswith(" &"):
+            self.programs.append(subprocess.Popen(["bash", "-c", f"exec {command[:-2]}"], cwd=self.folder, env=self.environment))
+            return 0, ""
         done = subprocess.run(
             ["timeout", str(TIMEOUT_S), "bash", "-c", command],
             cwd=self.folder,
@@ -160,15 +165,23 @@ def reading(links: dict[str, Path]) -> Iterator[Reader]:
         try:
             yield reader
         finally:
+            for program in reader.programs:
+                program.kill()
+                program.wait()
             reader.stop_cluster()
 
 
 def main() -> int:
-    page, flotte, venv, node_modules = (Path(argument).absolute() for argument in sys.argv[1:])
+    flotte, venv, node_modules, *pages = (Path(argument).absolute() for argument in sys.argv[1:])
     # Unwind at SIGTERM, so that the cluster stops.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with reading({"bin/flotte": flotte, "venv": venv, "node_modules": node_modules}) as reader:
-        results = list(reader.follow(page))
+    results: list[bool] = []
+    for page in pages:
+        with reading({"bin/flotte": flotte, "venv": venv, "node_modules": node_modules}) as reader:
+            reader.ports[WEBHOOK_PORT] = str(next(free_ports()))
+            # These wait for a program in the background.
+            reader.repeated = ("cat ", "curl ")
+            results += reader.follow(page)
     results.append(node_logs.report())
     passed, failed = results.count(True), results.count(False)
     print(f"tutorial: {passed} passed, {failed} failed")

@@ -85,6 +85,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::clients::shares::FindShares,
         crate::endpoints::clients::subscriptions::FindSubscriptions,
         crate::endpoints::clients::top::Rank,
+        crate::endpoints::messages::topic_counts::CountTopics,
         crate::endpoints::sinks::CheckFiles,
         crate::endpoints::sinks::dead::FindDead,
         crate::endpoints::sinks::dead::Skip,

@@ -32,7 +32,6 @@ use axum::routing::get;
 use flotte_api::SOCKET;
 use flotte_auth::admin::AdminAccess;
 use flotte_cluster::descriptors::share;
-use flotte_cluster::eviction::Places;
 use flotte_config::Config;
 use flotte_config::admin::Exposure;
 use flotte_core::listener::ReservedPort;
@@ -46,10 +45,12 @@ use context::samples;
 pub use context::vitals::Vitals;
 pub use context::{Context, Controls};
 use endpoints::monitoring::healthz;
+pub use endpoints::sinks::outlet::surroundings;
 pub use endpoints::sinks::stand_in::find_stand_ins;
 use server::audit::Audit;
 use server::gate::{Gate, Policy};
 use server::https::{self, Site};
+use server::slots::{Annex, Slots};
 use server::{CONNECTIONS_MAX, Opened};
 
 /// Only the node's own user may connect to the socket.
@@ -103,10 +104,11 @@ impl Admin {
             direct: guarded(policy),
             proxied: guarded(Policy::Proxied),
         };
+        let annex = Annex::new(context.shared.config.admin.requests_max as usize);
         let port = server::serve(
             self.listener,
             |stream, peer| https::open(stream, peer, site.clone()),
-            Places::new(share(2, CONNECTIONS_MAX)),
+            Slots::new(share(2, CONNECTIONS_MAX), &annex),
             shutdown.clone(),
         );
         let socket = async {
@@ -119,8 +121,8 @@ impl Admin {
                         routes: routes.clone(),
                     }))
                 };
-                let places = Places::new(share(1, CONNECTIONS_MAX));
-                server::serve(listener, open, places, shutdown.clone()).await;
+                let slots = Slots::new(share(1, CONNECTIONS_MAX), &annex);
+                server::serve(listener, open, slots, shutdown.clone()).await;
             }
         };
         let upkeep = async { tokio::join!(audit.keep_up(), https::warn_of_expiry(tls.as_deref())) };
@@ -180,8 +182,8 @@ pub fn stay_alive(
     };
     let open = move |stream, peer| https::open(stream, peer, site.clone());
     let stop = CancellationToken::new();
-    let places = Places::new(share(2, CONNECTIONS_MAX));
-    erased::detach(server::serve(listener, open, places, stop.clone()));
+    let slots = Slots::new(share(2, CONNECTIONS_MAX), &Annex::new(0));
+    erased::detach(server::serve(listener, open, slots, stop.clone()));
     Ok(stop.drop_guard())
 }
 

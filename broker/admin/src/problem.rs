@@ -6,14 +6,26 @@ use axum::response::{IntoResponse, Response};
 use flotte_api::parse_errors::plain;
 pub(crate) use flotte_api::problem::ErrorKind;
 use flotte_text::visible;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const MEDIA_TYPE: &str = "application/problem+json";
 const REJECTION_CHARS_MAX: usize = 1_000;
 
 /// A problem document.
 pub(crate) fn problem(status: StatusCode, kind: ErrorKind, detail: &str) -> Response {
-    let body = json!({ "type": "about:blank", "kind": kind, "title": kind.title(), "status": status.as_u16(), "detail": detail });
+    problem_with(status, kind, detail, json!({}))
+}
+
+/// A problem document that also has the fields of the object `body`.
+pub(crate) fn problem_with(
+    status: StatusCode,
+    kind: ErrorKind,
+    detail: &str,
+    mut body: Value,
+) -> Response {
+    body["type"] = "about:blank".into();
+    (body["kind"], body["title"]) = (json!(kind), kind.title().into());
+    (body["status"], body["detail"]) = (status.as_u16().into(), detail.into());
     (
         status,
         [(header::CONTENT_TYPE, MEDIA_TYPE)],

@@ -12,7 +12,7 @@ pub enum Exit {
     Refused = 1,
     /// The command line is invalid.
     Usage = 2,
-    /// `sub -W` timed out.
+    /// `sub -W` or `ctl request` timed out.
     TimedOut = 27,
     /// The configuration is wrong or not safe.
     BadConfiguration = 64,

@@ -15,6 +15,9 @@ pub struct Problem {
     pub status: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+    /// Only from `POST /requests`: whether the command was published. Null if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<bool>,
 }
 
 fn about_blank() -> String {
@@ -70,6 +73,10 @@ kinds! {
     UnknownUser = "Unknown user",
     NothingRetained = "Nothing retained",
     NotConnected = "Not connected",
+    NoSubscriber = "No subscriber",
+    ResponseTopicInUse = "Response topic in use",
+    DeviceSilent = "No answer from the device",
+    AnswerTooLarge = "Answer too large",
     NotOffline = "Not offline",
     PreconditionFailed = "Precondition Failed",
     RoleInUse = "Role in use",
@@ -81,6 +88,7 @@ kinds! {
     DiskFull = "Disk full",
     NoRoom = "No room",
     TooManyBans = "Too many bans",
+    TooManyRequests = "Too many requests",
     TooManySinks = "Too many sinks",
     TooManyTraces = "Too many traces",
     TooManyUsers = "Too many users",

@@ -1,10 +1,12 @@
 //! The types of `POST /api/v1/publish`.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A message to publish.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Publish {
     /// A topic name without wildcards. No mountpoint is added.
@@ -47,4 +49,33 @@ pub struct UserProperty {
 pub struct Published {
     /// At least one subscription in the cluster matches the topic.
     pub matched: bool,
+}
+
+/// A payload in an answer. It has one of the two fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Payload {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub payload: Option<String>,
+    /// Replaces a payload with a null byte or invalid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub payload_base64: Option<String>,
+}
+
+impl Payload {
+    pub fn new(bytes: &[u8]) -> Self {
+        // PostgreSQL allows no null character in a text.
+        let text = str::from_utf8(bytes)
+            .ok()
+            .filter(|text| !text.contains('\0'));
+        Self {
+            payload: text.map(Into::into),
+            payload_base64: text.is_none().then(|| STANDARD.encode(bytes)),
+        }
+    }
+
+    pub fn into_bytes(self) -> Vec<u8> {
+        let decoded = || STANDARD.decode(self.payload_base64?).ok();
+        let text = self.payload.map(String::into_bytes);
+        text.or_else(decoded).unwrap_or_default()
+    }
 }

@@ -50,6 +50,11 @@ impl MessageProperties {
     /// Reads the properties of a PUBLISH. Returns `None` if it has none of these.
     pub fn decode(encoded: &[u8]) -> Option<Self> {
         let all = Properties::decode(&mut encoded.to_vec().into(), Context::Publish).ok()?;
+        Self::of(&all)
+    }
+
+    /// Returns `None` if a message has none of these.
+    pub fn of(all: &Properties) -> Option<Self> {
         let pairs = all.user().map(|pair| UserProperty {
             name: pair.name.to_string(),
             value: pair.value.to_string(),

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::publish::Payload;
 use crate::retained::MessageProperties;
 
 /// The settings of a sink. In a change, omitted fields stay. A sink has exactly one target, which is replaced whole.
@@ -13,6 +14,9 @@ pub struct SinkSettings {
     pub name: String,
     /// Up to 100 topic filters. A message that matches several is sent once.
     pub topics: Vec<String>,
+    /// A Jinja expression, such as `json.t > 80`. A message for which it is false is skipped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub when: Option<String>,
     /// A paused sink queues its messages.
     pub paused: bool,
     /// Whether the sink takes QoS 0 messages too.
@@ -38,6 +42,8 @@ pub struct SinkSettings {
     pub postgres: Option<PostgresTarget>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka: Option<KafkaTarget>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub publish: Option<PublishTarget>,
 }
 
 impl Default for SinkSettings {
@@ -45,6 +51,7 @@ impl Default for SinkSettings {
         Self {
             name: String::new(),
             topics: Vec::new(),
+            when: None,
             paused: false,
             qos0: false,
             lanes: 8,
@@ -58,6 +65,7 @@ impl Default for SinkSettings {
             http: None,
             postgres: None,
             kafka: None,
+            publish: None,
         }
     }
 }
@@ -152,6 +160,9 @@ pub struct KafkaTarget {
     /// The default is `record`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<KafkaValue>,
+    /// A Jinja template for the value. It writes JSON, or text if `value` is `payload`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sasl: Option<KafkaSasl>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,6 +201,63 @@ pub struct KafkaSasl {
     pub password_file: String,
 }
 
+/// The cluster itself: the sink publishes new messages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PublishTarget {
+    /// A Jinja template. Its first level is plain text, and each value is one level.
+    pub topic: String,
+    /// A Jinja template. Without it, the bytes stay as they are. An empty output skips the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub payload: Option<String>,
+    #[serde(default)]
+    pub format: PayloadFormat,
+    /// An expression that gives up to 100 values. Each makes one message, and is the variable `item`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub each: Option<String>,
+    /// 0 or 1.
+    #[serde(default = "at_least_once")]
+    pub qos: u8,
+    #[serde(default)]
+    pub retain: Retaining,
+}
+
+pub(crate) fn at_least_once() -> u8 {
+    1
+}
+
+/// How the template of a payload writes a value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PayloadFormat {
+    /// A text as it is, and any other value as JSON.
+    #[default]
+    Text,
+    /// Each value as JSON. The whole output must be JSON.
+    Json,
+}
+
+/// Whether the new message is retained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected true, false or \"same\"")]
+pub enum Retaining {
+    Fixed(bool),
+    Following(Original),
+}
+
+impl Default for Retaining {
+    fn default() -> Self {
+        Self::Fixed(false)
+    }
+}
+
+/// As the original message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Original {
+    Same,
+}
+
 /// Requires TLS, and verifies the server. Each field names a PEM file in `sinks.secrets_dir`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -213,7 +281,7 @@ pub struct Sink {
     /// Why the sink is down.
     pub error: Option<String>,
     pub queue: SinkQueue,
-    /// The messages that the target has taken, since the sink was created or restored.
+    /// The messages that the target has taken or the sink has skipped, since the sink was created or restored.
     pub delivered: u64,
     /// The dead letters that the sink holds.
     pub dead: u64,
@@ -251,6 +319,41 @@ pub struct SinkTest {
     /// What a test that has passed could not check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unchecked: Option<String>,
+}
+
+/// The body of `POST /api/v1/sinks/{name}/render`: a message to try.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SampleMessage {
+    pub topic: String,
+    /// The payload as text.
+    pub payload: Option<String>,
+    /// The payload in standard base64, in place of `payload`.
+    pub payload_base64: Option<String>,
+    pub clientid: Option<String>,
+    pub username: Option<String>,
+}
+
+/// What a sink would do with a message.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Rendered {
+    /// The condition is false, or the template writes nothing.
+    pub skipped: bool,
+    /// Why the message would become a dead letter.
+    pub error: Option<String>,
+    pub outputs: Vec<RenderedOutput>,
+    /// Whether a filter in `topics` matches. If none does, the sink would not get the message at all.
+    pub matched: bool,
+}
+
+/// One record or message that a sink would send.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RenderedOutput {
+    /// The MQTT or Kafka topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    #[serde(flatten)]
+    pub payload: Payload,
 }
 
 /// A message as a sink sends it.

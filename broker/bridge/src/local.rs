@@ -1,6 +1,5 @@
 //! The two connections of a bridge to its own node: the lock, and the session with the queue.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,13 +7,11 @@ use flotte_client::{Connection, Limits};
 use flotte_cluster::handle::Arrived;
 use flotte_cluster::wire::{Overflow as QueueOverflow, QueueLimits};
 use flotte_config::bridge::{Config, Overflow};
-use flotte_config::listener;
-use flotte_core::connection::{Accepted, Bridging, Workers};
-use flotte_core::state::{ASKS_FOR_CLUSTER, ListenerInfo, Shared, lock_id, queue_id};
+use flotte_core::connection::{Bridging, Workers};
+use flotte_core::state::{ASKS_FOR_CLUSTER, Shared, lock_id, queue_id};
 use flotte_mqtt::packet::{Connect, Packet, Publish, Will};
 use flotte_mqtt::property::{Properties, Property};
 use flotte_mqtt::{ByteStr, QoS, Version};
-use flotte_transport::{self as transport, Pipe, Socket, Stream};
 
 use super::error::Error;
 
@@ -22,8 +19,6 @@ use super::error::Error;
 pub struct Local {
     shared: Arc<Shared>,
     workers: Arc<Workers>,
-    /// A listener with the default settings. It is bound nowhere.
-    listener: Arc<ListenerInfo>,
     name: String,
     /// The session outlives its connection.
     is_durable: bool,
@@ -40,13 +35,6 @@ impl Local {
         Local {
             shared: Arc::clone(shared),
             workers: Arc::clone(workers),
-            listener: Arc::new(ListenerInfo {
-                config: listener::Config::default(),
-                address: listener::DEFAULT_BIND,
-                connections: Default::default(),
-                arrivals: Default::default(),
-                layering: Default::default(),
-            }),
             name: config.name().to_owned(),
             is_durable: config.queue_offline,
             limits: QueueLimits {
@@ -90,18 +78,8 @@ impl Local {
 
     /// The handshake has its own timeout.
     async fn open(&self, connect: Connect, vacancy: Option<Arrived>) -> Result<Connection, Error> {
-        let (ours, theirs) = Pipe::pair();
         let queue = self.limits;
-        let accepted = Accepted {
-            stream: transport::Accepted::Pipe(theirs),
-            peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            listener: Arc::clone(&self.listener),
-            counted: None,
-            rejection: None,
-            bridging: Some(Box::new(Bridging { vacancy, queue })),
-        };
-        self.workers.hand_over(accepted).await;
-        let socket = Socket::new(Stream::Pipe(ours), None, None);
+        let socket = self.workers.connect_own(Bridging { vacancy, queue }).await;
         Connection::open(socket, connect)
             .await
             .map_err(Error::local)

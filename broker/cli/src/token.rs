@@ -31,7 +31,7 @@ pub enum Command {
         file: PathBuf,
         /// The name of the token in the audit log, such as the person or program that holds it.
         name: Name,
-        /// viewer (may read) or operator (may also change, back up and restore).
+        /// viewer (may read), publisher (may only publish and ask devices) or operator (may also change, back up and restore).
         #[arg(long)]
         role: Role,
         /// How long the token is valid, such as 12h or 90d. Default: until it is revoked.

@@ -36,7 +36,7 @@ pub async fn close_banned(shared: Arc<Shared>, client: Option<String>) {
         };
         let clients = sessions
             .iter()
-            .filter(|one| !shared.bridges.own(&one.client));
+            .filter(|one| !shared.is_own_client(&one.client));
         let banned = clients.filter(|one| is_banned(&shared, one));
         banned.map(|session| close(session)).collect::<Vec<_>>()
     });

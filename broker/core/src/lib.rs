@@ -6,6 +6,7 @@ pub mod activity;
 pub mod admission;
 pub mod bans;
 pub mod connection;
+pub mod direct;
 pub mod drain;
 pub mod listener;
 pub mod metrics;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use flotte_cluster::handle::{Cluster, Progress, Refused};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::meta::Retained;
+use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{Origin, Retain, RetainResult, RetainedMessage};
 use flotte_config::Config;
 use flotte_mqtt::session::Message;
@@ -110,8 +111,13 @@ pub async fn store(shared: &Shared, original: &mut Outgoing) -> Result<(), Refus
     }
     if record.kind.is_birth() {
         // Without an origin it would count as a `$SYS` message. No fence applies to the empty client id.
-        message.content.publisher = ClientId::default();
-        message.origin = Some(Origin::default());
+        (message.content.publisher, message.origin) =
+            (ClientId::default(), Some(Origin::default()));
+        // The certificate of a sink's output is an output too, or it could enter that sink again.
+        if LaneId::fits(original.publisher.as_bytes()) {
+            (message.content.publisher, message.origin) =
+                (original.publisher.clone(), original.origin);
+        }
         shared.router.publish_once(&message, None);
         flush_dirty(shared.cluster().lease());
     }

@@ -12,13 +12,18 @@ import { checkbox, field, input, select, textarea } from "../widgets.js";
  * @typedef {Record<string, string>} Values
  */
 
-/** The fields of each target that have an input of their own, as `[field, label, example]`. */
+/**
+ * The fields of each target that have an input of their own, as `[field, label, hint]`. A hint is an example, or a list of choices.
+ * The empty choice leaves the field out.
+ */
 const TARGETS = {
   http: {
     label: "HTTP service",
     fields: [
       ["url", "URL", "https://ingest.example/messages"],
       ["headers_file", "File with headers (optional)"],
+      ["format", "Each request has", [["", "The default"], ["json", "An array of records"], ["lines", "A record on each line"], ["object", "One record"], ["payload", "One payload"]]],
+      ["template", "Template of a record (optional)", '{"text": {{ topic }}}'],
     ],
   },
   postgres: {
@@ -36,14 +41,26 @@ const TARGETS = {
       ["topic", "Kafka topic", "messages"],
     ],
   },
+  publish: {
+    label: "Another topic",
+    fields: [
+      ["topic", "Template of the topic", "alarms/{{ clientid }}"],
+      ["payload", "Template of the payload (optional)", "{{ json.t }}"],
+      ["format", "It writes", [["text", "Text"], ["json", "JSON"]]],
+      ["each", "One message for each item of (optional)", "json | items"],
+      ["retain", "Retain", [["false", "No"], ["true", "Yes"], ["same", "Like the original"]]],
+    ],
+  },
 };
+/** These may have several lines, and are stored as they are typed. */
+const TEMPLATES = ["template", "payload"];
 const OVERFLOWS = [
   ["drop-old", "Drop the oldest message"],
   ["drop-new", "Drop the new message"],
   ["refuse", "Refuse the new message"],
 ];
 /** These fields of a sink have inputs of their own, or are no settings. */
-const NOT_MORE = ["name", "topics", "qos0", "overflow", "paused", "state", "error", "queue", "delivered", "dead"];
+const NOT_MORE = ["name", "topics", "when", "qos0", "overflow", "paused", "state", "error", "queue", "delivered", "dead"];
 const MORE = "More settings, as JSON";
 const FILES = "Files lie in the folder for the secrets of sinks, at each node.";
 
@@ -60,9 +77,13 @@ function inputs(sink) {
   const more = without(sink, NOT_MORE);
   if (more[kind]) more[kind] = without(more[kind], TARGETS[kind].fields.map(([name]) => name));
   const kinds = Object.entries(TARGETS).map(([value, { label }]) => [value, label]);
-  /** @param {string[]} spec */
-  const targetField = ([name, label, placeholder]) =>
-    field(label, input({ key: kind, name, placeholder, value: [sink[kind]?.[name] ?? []].flat().join(", ") }), "full");
+  /** @param {[string, string, (string | string[][])?]} spec */
+  function targetField([name, label, hint]) {
+    const [props, value] = [{ key: kind, name }, [sink[kind]?.[name] ?? []].flat().join(", ")];
+    if (Array.isArray(hint)) return field(label, select(props, hint, value), "full");
+    if (TEMPLATES.includes(name)) return field(label, textarea({ ...props, placeholder: hint, rows: 2, class: "code" }, value), "full");
+    return field(label, input({ ...props, placeholder: hint, value }), "full");
+  }
   return (redraw) => {
     /** @param {{target: HTMLSelectElement}} event */
     const onchange = ({ target }) => {
@@ -72,6 +93,7 @@ function inputs(sink) {
     return [
       !sink.name && field("Name", input({ name: "sink", required: true }), "full"),
       field("Topic filters, one on each line", textarea({ name: "filters", rows: 2, required: true }, sink.topics?.join("\n")), "full"),
+      field("Condition (optional)", textarea({ name: "when", rows: 1, class: "code", placeholder: "json.t > 80" }, sink.when), "full"),
       field("Target", select({ name: "kind", onchange }, kinds, kind), "full"),
       TARGETS[kind].fields.map(targetField),
       field("When the queue is full", select({ name: "overflow" }, OVERFLOWS, sink.overflow), "full"),
@@ -88,12 +110,16 @@ function inputs(sink) {
  */
 function settingsOf(values, known = []) {
   const more = fromJson(MORE, values.more, {});
-  const given = TARGETS[values.kind].fields.map(([name]) => [name, values[name].trim()]).filter(([, text]) => text);
-  const target = { ...more[values.kind], ...Object.fromEntries(given) };
+  const given = TARGETS[values.kind].fields.map(([name]) => name).filter((name) => values[name].trim());
+  /** @param {string} name */
+  const entry = (name) => [name, TEMPLATES.includes(name) ? values[name] : values[name].trim()];
+  const target = { ...more[values.kind], ...Object.fromEntries(given.map(entry)) };
+  if (target.retain && target.retain !== "same") target.retain = target.retain === "true";
   if (typeof target.brokers === "string") target.brokers = target.brokers.split(/[\s,]+/).filter(Boolean);
   const lines = values.filters.split(/\r?\n/).filter((line) => line.trim());
   const topics = lines.map((line) => known.find((filter) => visibleLines(filter) === line) ?? line.trim());
-  return { ...without(more, Object.keys(TARGETS)), topics, qos0: "qos0" in values, overflow: values.overflow, [values.kind]: target };
+  const when = values.when.trim() || undefined;
+  return { ...without(more, Object.keys(TARGETS)), topics, when, qos0: "qos0" in values, overflow: values.overflow, [values.kind]: target };
 }
 
 /**
@@ -104,6 +130,7 @@ function settingsOf(values, known = []) {
  */
 function changeOf(values, sink) {
   const settings = { queue_max_messages: null, ...settingsOf(values, sink.topics) };
+  if (sink.when) settings.when ??= null;
   const missing = Object.keys(without(sink, [...NOT_MORE, ...Object.keys(TARGETS)])).find((name) => !(name in settings));
   if (missing) throw new Error(`${MORE}: \`${missing}\` needs a value.`);
   return settings;

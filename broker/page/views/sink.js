@@ -5,11 +5,12 @@ import { Chart } from "../chart.js";
 import { focus, h, redraw } from "../dom.js";
 import { NONE, bytes, count, rate, short } from "../format.js";
 import { paged } from "../pager.js";
-import { payloadViewer, preview } from "../payload.js";
+import { base64Of, payloadViewer, preview } from "../payload.js";
 import { poll } from "../poll.js";
 import { href } from "../route.js";
 import { action, button, card, clientLink, empty, facts, heading, loaded, moment, name, note, sentence, table } from "../widgets.js";
 import { askChange, askDrop, askRemove, askResend, askToggle, verbOf } from "./sink-dialogs.js";
+import { trial } from "./sink-trial.js";
 import { filtersOf, lagOf, stateOf, targetOf } from "./sinks.js";
 
 /**
@@ -43,6 +44,7 @@ export function sink({ signal, params }) {
   const load = (get) => get(path).then(history.add);
   const source = poll(signal, load);
   const letters = deadLetters(signal, path, source);
+  const tried = trial(path);
   /** @type {unknown} */
   let tested = null;
 
@@ -67,7 +69,7 @@ export function sink({ signal, params }) {
     action("Remove", () => askRemove(data).then((isDone) => isDone && location.assign(href("sinks"))), { class: "danger" }),
   ];
   /** @param {Sink} data */
-  const body = (data) => [data.error && note("bad", sentence(`${data.error}.`)), overview(data), history.describe(), letters(data)];
+  const body = (data) => [data.error && note("bad", sentence(`${data.error}.`)), overview(data), history.describe(), letters(data), tried()];
 
   return () => [
     heading(name(params.name), source.data && stateOf(source.data), source.data && tools(source.data)),
@@ -81,10 +83,11 @@ export function sink({ signal, params }) {
  * @returns {unknown}
  */
 function overview(data) {
-  const { queue, delivered, qos0, lanes } = data;
+  const { queue, delivered, qos0, lanes, when } = data;
+  const condition = ["Condition", when ? name(when, Infinity) : NONE];
   return h(
     "div.columns",
-    card({ title: "Settings" }, facts(["Target", targetOf(data)], ["Topics", filtersOf(data)], ["QoS 0", qos0 ? "taken" : "left out"], ["Lanes", lanes])),
+    card({ title: "Settings" }, facts(["Target", targetOf(data)], ["Topics", filtersOf(data)], condition, ["QoS 0", qos0 ? "taken" : "left out"], ["Lanes", lanes])),
     card(
       { title: "Messages" },
       facts(
@@ -176,14 +179,4 @@ function deadLetters(signal, path, state) {
         ),
     ];
   };
-}
-
-/**
- * @param {Letter} letter
- * @param {number} charsMax
- * @returns {string}
- */
-function base64Of({ payload = "", payload_base64 }, charsMax) {
-  const data = new TextEncoder().encode(payload.slice(0, charsMax));
-  return payload_base64 ?? btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
 }

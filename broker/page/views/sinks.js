@@ -22,6 +22,8 @@ import { askNew, askToggle, verbOf } from "./sink-dialogs.js";
  * @property {{url: string}} [http]
  * @property {{url: string}} [postgres]
  * @property {{topic: string}} [kafka]
+ * @property {{topic: string}} [publish]
+ * @property {string} [when]
  */
 
 const LEVELS = { up: "ok", down: "bad", paused: "warn" };
@@ -29,7 +31,7 @@ const LEVELS = { up: "ok", down: "bad", paused: "warn" };
 /** @param {Sink} sink */
 export const stateOf = ({ state }) => badge(LEVELS[state], state);
 /** @param {Sink} sink */
-export const targetOf = (sink) => name((sink.http ?? sink.postgres)?.url ?? `Kafka: ${sink.kafka?.topic}`);
+export const targetOf = (sink) => name((sink.http ?? sink.postgres)?.url ?? (sink.publish ? `Topic: ${sink.publish.topic}` : `Kafka: ${sink.kafka?.topic}`));
 /** @param {Sink} sink */
 export const filtersOf = ({ topics }) => h("ul.plain", topics.map((filter) => h("li", name(filter))));
 /** @param {Sink} sink */
@@ -39,7 +41,7 @@ export const lagOf = ({ queue }) => (queue.messages ? duration(queue.lag_ms / 10
 const COLUMNS = [
   ["Sink", (sink) => [sinkLink(sink.name), h("div", muted(targetOf(sink)))], "wide"],
   ["State", (sink) => [h("div.badges", stateOf(sink)), sink.error && h("div", muted(sentence(sink.error)))], "wide"],
-  ["Topics", filtersOf, "wide"],
+  ["Topics", (sink) => [filtersOf(sink), sink.when && h("div", muted("if ", name(sink.when)))], "wide"],
   ["Queue", ({ queue }) => [count(queue.messages), h("div", muted(bytes(queue.bytes)))], "number"],
   ["Lag", lagOf, "number"],
   ["Delivered", ({ delivered }) => count(delivered), "number"],
@@ -63,7 +65,7 @@ export function sinks({ signal }) {
   const list = ({ items }) =>
     items.length
       ? table("All sinks", [...COLUMNS, ["", toggle, "actions"]], items, key, source.order)
-      : empty("No sinks", "A sink sends messages to an HTTP service, PostgreSQL or Kafka.");
+      : empty("No sinks", "A sink sends messages to an HTTP service, PostgreSQL or Kafka, or publishes them in another shape.");
   const add = () => askNew((sink) => location.assign(href("sink", { name: sink.name })));
   return () => [
     heading("Sinks", "A message waits in the queue of a sink until the target has taken it.", action("Add a sink", add)),

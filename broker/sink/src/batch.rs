@@ -6,7 +6,9 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use flotte_cluster::handle::QueuedCopy;
+use flotte_cluster::lease::expires_at_ms;
 use flotte_cluster::wire::Fate;
+use flotte_mqtt::session::Message;
 
 use crate::plan::{Encoded, Plan};
 use crate::record::Stamped;
@@ -22,6 +24,8 @@ pub(crate) struct Item {
     pub place: String,
     /// What the template of its Kafka key has written.
     pub key: Option<String>,
+    /// Its new messages, if the target is the cluster.
+    pub outputs: Vec<Message>,
     pub progress: Progress,
 }
 
@@ -43,13 +47,15 @@ pub(crate) struct Batch {
     pub dead: Vec<Stamped>,
     /// The number of each copy, and its fate once the items are delivered and the dead letters are stored.
     pub fates: Vec<(u64, Fate)>,
+    /// The number of copies that need no output.
+    pub skipped: u64,
 }
 
 impl Batch {
     /// Takes as many copies as fit, and at least one. `now_ms` is state time. Fails on a disk error.
     pub fn new(plan: &Plan, copies: &[QueuedCopy], now_ms: u64) -> io::Result<Self> {
         // The count includes the brackets and commas of an array.
-        let (mut batch, mut bytes) = (Self::default(), 1);
+        let (mut batch, mut bytes, mut outputs) = (Self::default(), 1, 0);
         for copy in copies {
             let Some(stored) = copy
                 .message
@@ -69,10 +75,22 @@ impl Batch {
                 ..Item::default()
             };
             match plan.encode(&mut item) {
-                Ok(Encoded::LeftOut) => batch.fates.push((copy.sequence, Fate::Delivered)),
+                Ok(Encoded::LeftOut) => {
+                    batch.skipped += 1;
+                    batch.fates.push((copy.sequence, Fate::Delivered));
+                }
                 Ok(Encoded::Ready) => {
+                    let end_ms = Some(stored.expires_at_ms()).filter(|at| *at != 0);
+                    for message in &mut item.outputs {
+                        message.expires_at_ms =
+                            end_ms.map(|at| expires_at_ms(at.saturating_sub(now_ms)));
+                        bytes += message.held_bytes();
+                    }
                     bytes += item.encoded.len() + 1;
-                    if bytes > plan.settings.batch_max_bytes as usize && !batch.items.is_empty() {
+                    outputs += item.outputs.len();
+                    let is_full = bytes > plan.settings.batch_max_bytes as usize
+                        || outputs > plan.settings.batch_max_messages as usize;
+                    if is_full && !batch.items.is_empty() {
                         break;
                     }
                     batch.items.push(item);
@@ -109,6 +127,13 @@ impl Batch {
             let item = items.next_if(|item| item.number == *number);
             item.is_none_or(|item| item.progress == Progress::Stored)
         });
+    }
+
+    /// These items stay in the lane.
+    pub fn forget_items_from(&mut self, first: u64) {
+        let later = self.items.extract_if(.., |item| item.number >= first);
+        let later = BTreeSet::from_iter(later.map(|item| item.number));
+        self.fates.retain(|(number, _)| !later.contains(number));
     }
 
     /// Makes dead letters of the first copy, and of the items with its place. The other items stay in the lane.

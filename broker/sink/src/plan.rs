@@ -4,7 +4,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_api::sinks::{HttpFormat, HttpTarget, KafkaValue, SinkOverflow, SinkSettings};
+use flotte_api::sinks::{
+    HttpFormat, HttpTarget, KafkaTarget, KafkaValue, SinkOverflow, SinkSettings,
+};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{Overflow, QueueLimits};
@@ -16,9 +18,10 @@ use tokio::time::Instant;
 use crate::batch::Item;
 use crate::course::Health;
 use crate::pool::{Loan, Pool, Sharing, Source};
+use crate::republish::{Outlet, Republisher};
 use crate::secrets::Secrets;
 use crate::targets::{self, Connection, Failure, Target, Tested, within};
-use crate::template::{Escape, Template, Variables};
+use crate::template::{Dialect, Escape, Expression, Template, Variables};
 
 /// The lanes share a check of the files for this long, because it may parse all CAs of the system.
 pub(crate) const FILES_EVERY: Duration = Duration::from_secs(1);
@@ -29,16 +32,36 @@ pub struct Plan {
     pub(crate) health: Mutex<Health>,
     /// Each attempt holds it. One that needs the target alone holds it for writing.
     pub(crate) turns: RwLock<()>,
-    template: Option<Template>,
-    dialer: Dialer,
-    pool: Arc<Pool>,
+    when: Option<Expression>,
+    way: Way,
     /// The last check of the files, and its time.
     files: tokio::sync::Mutex<Option<(Result<(), String>, Instant)>>,
 }
 
+/// What a node gives to its sinks.
+#[derive(Clone)]
+pub struct Surroundings {
+    pub secrets: Secrets,
+    pub outlet: Arc<dyn Outlet>,
+}
+
+/// Where the messages go.
+enum Way {
+    Out(Box<Remote>),
+    Back(Box<Republisher>),
+}
+
+/// A target outside the cluster.
+struct Remote {
+    /// It replaces the JSON of a record.
+    template: Option<Template>,
+    dialer: Dialer,
+    pool: Arc<Pool>,
+}
+
 pub(crate) enum Encoded {
     Ready,
-    /// The template has written nothing.
+    /// The condition is false, or the template has written nothing.
     LeftOut,
 }
 
@@ -52,7 +75,7 @@ struct Dialer {
 
 impl Plan {
     /// Checks all that needs no file and no connection. An error names the field.
-    pub fn new(mut settings: SinkSettings, secrets: Secrets) -> Result<Self, String> {
+    pub fn new(mut settings: SinkSettings, node: Surroundings) -> Result<Self, String> {
         check(
             "batch_max_messages",
             settings.batch_max_messages.into(),
@@ -71,32 +94,40 @@ impl Plan {
             1..=u32::MAX.into(),
         )?;
         check("queue_max_bytes", settings.queue_max_bytes, 1..=1 << 53)?;
-        let mut template = None;
         if let Some(http) = &mut settings.http {
             http.format = Some(http.format_or_default());
-            template = body_template(http)?;
         }
-        let timeout = Duration::from_millis(settings.timeout_ms.into());
-        let dialer = Dialer {
-            target: targets::of(&settings, timeout)?,
-            secrets,
-            timeout,
-        };
+        let when = settings
+            .when
+            .as_ref()
+            .map(|text| Expression::new("when", text));
+        let is_alone =
+            settings.http.is_none() && settings.postgres.is_none() && settings.kafka.is_none();
         Ok(Self {
-            pool: Pool::new(dialer.clone()),
-            dialer,
+            when: when.transpose()?,
+            way: match &settings.publish {
+                Some(target) if is_alone => {
+                    Way::Back(Republisher::new(target, node.outlet)?.into())
+                }
+                _ => Way::Out(Remote::new(&settings, node.secrets)?.into()),
+            },
             settings,
             health: Mutex::default(),
             turns: RwLock::default(),
-            template,
             files: tokio::sync::Mutex::default(),
         })
     }
 
     /// The feature level from which all nodes can run the sink.
     pub fn level(&self) -> FeatureLevel {
-        let is_new = self.template.as_ref().is_some_and(|one| one.is_new);
-        if is_new || self.dialer.target.is_new() || self.dialer.target.has_templates() {
+        let Some(Remote {
+            template, dialer, ..
+        }) = self.remote().filter(|_| self.when.is_none())
+        else {
+            return FeatureLevel::REPUBLISHING;
+        };
+        let is_new = template.as_ref().is_some_and(|one| one.is_new);
+        if is_new || dialer.target.is_new() || dialer.target.has_templates() {
             FeatureLevel::SINK_OPTIONS
         } else {
             FeatureLevel::SINKS
@@ -129,11 +160,14 @@ impl Plan {
     /// Checks that this node can use the files of the sink.
     pub fn check_files(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
+            let Some(remote) = self.remote() else {
+                return Ok(());
+            };
             let mut last = self.files.lock().await;
             if let Some((result, _)) = last.as_ref().filter(|(_, at)| at.elapsed() < FILES_EVERY) {
                 return result.clone();
             }
-            let loaded = self.dialer.clone().load().await;
+            let loaded = remote.dialer.clone().load().await;
             let result = loaded.map(drop).map_err(|failure| failure.why);
             last.insert((result, Instant::now())).0.clone()
         })
@@ -142,58 +176,128 @@ impl Plan {
     /// Connects and stores no record, within `limit` or the timeout of the sink.
     pub fn test(&self, limit: Duration) -> BoxFuture<'_, Result<Tested, String>> {
         Box::pin(async move {
-            let attempt = async { self.dialer.connect().await?.test().await };
+            let Some(remote) = self.remote() else {
+                return Ok(Tested::default());
+            };
+            let attempt = async { remote.dialer.connect().await?.test().await };
             let tested = within(limit.min(self.timeout()), attempt).await;
             tested.map_err(|failure| failure.why)
         })
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        self.dialer.timeout
+        Duration::from_millis(self.settings.timeout_ms.into())
+    }
+
+    /// Set if the sink publishes into the cluster.
+    pub(crate) fn outlet(&self) -> Option<&dyn Outlet> {
+        match &self.way {
+            Way::Out(_) => None,
+            Way::Back(republisher) => Some(&*republisher.outlet),
+        }
     }
 
     /// Waits for a connection. The timeout of a batch does not count that wait.
     pub(crate) async fn borrow(&self) -> Result<Loan, Failure> {
-        self.pool.borrow().await
+        let remote = self.remote();
+        let remote = remote.ok_or_else(|| Failure::away("the target has no connections"))?;
+        remote.pool.borrow().await
     }
 
     pub(crate) fn paused_until(&self) -> Option<Instant> {
-        self.dialer
-            .target
-            .paused_until()
-            .filter(|at| Instant::now() < *at)
+        let until = self.remote()?.dialer.target.paused_until();
+        until.filter(|at| Instant::now() < *at)
     }
 
-    /// Gives an item its bytes and its address. An error makes it a dead letter.
+    /// Gives an item its bytes and its address, or its outputs. An error makes it a dead letter.
     pub(crate) fn encode(&self, item: &mut Item) -> Result<Encoded, String> {
-        let payload = item.stamped.message.payload.clone();
-        let record = (self.template.is_some() || self.dialer.target.has_templates())
-            .then(|| item.stamped.record());
-        let variables = (record
-            .as_ref()
-            .map(|record| Variables::new(record, &payload)))
-        .transpose()?;
-        let (kafka, http) = (self.settings.kafka.as_ref(), self.settings.http.as_ref());
-        let is_raw = kafka.is_some_and(|kafka| kafka.value == Some(KafkaValue::Payload))
-            || http.is_some_and(|http| http.format == Some(HttpFormat::Payload));
-        item.encoded =
-            if let Some((template, variables)) = self.template.as_ref().zip(variables.as_ref()) {
-                match template.render(variables)? {
-                    text if text.is_empty() => return Ok(Encoded::LeftOut),
-                    text => text.into(),
-                }
-            } else if is_raw {
-                payload.clone()
-            } else {
-                let mut json = Vec::with_capacity(payload.len() * 3 / 2 + 256);
-                let record = record.unwrap_or_else(|| item.stamped.record());
-                serde_json::to_writer(&mut json, &record).map_err(|error| error.to_string())?;
-                json.into()
-            };
-        if let Some(variables) = &variables {
-            self.dialer.target.address(item, variables)?;
+        let stamped = &item.stamped;
+        let is_plain = self.when.is_none() && self.remote().is_some_and(Remote::is_plain);
+        if is_plain && self.is_raw() {
+            item.encoded = stamped.message.payload.clone();
+            return Ok(Encoded::Ready);
         }
+        // A lane may hold outputs of sinks from the time when it had another target.
+        if self.outlet().is_some() && LaneId::fits(stamped.stamp.client.as_bytes()) {
+            return Ok(Encoded::LeftOut);
+        }
+        let mut variables = Variables::new(stamped.record(), stamped.message.payload.clone());
+        if let Some(when) = &self.when
+            && !when.evaluate(&variables)?.is_true()
+        {
+            return Ok(Encoded::LeftOut);
+        }
+        let remote = match &self.way {
+            Way::Out(remote) => remote,
+            Way::Back(republisher) => {
+                item.outputs = republisher.outputs(&stamped.message, &mut variables)?;
+                let has_none = item.outputs.is_empty();
+                return Ok(if has_none {
+                    Encoded::LeftOut
+                } else {
+                    Encoded::Ready
+                });
+            }
+        };
+        item.encoded = match &remote.template {
+            Some(template) => match template.render(&variables)? {
+                text if text.is_empty() => return Ok(Encoded::LeftOut),
+                text => text.into(),
+            },
+            None if self.is_raw() => stamped.message.payload.clone(),
+            None => {
+                let mut json = Vec::with_capacity(stamped.message.payload.len() * 3 / 2 + 256);
+                serde_json::to_writer(&mut json, variables.record())
+                    .map_err(|error| error.to_string())?;
+                json.into()
+            }
+        };
+        remote.dialer.target.address(item, &variables)?;
         Ok(Encoded::Ready)
+    }
+
+    /// Tells whether the target gets the published bytes in place of a record.
+    fn is_raw(&self) -> bool {
+        let (kafka, http) = (self.settings.kafka.as_ref(), self.settings.http.as_ref());
+        kafka.is_some_and(|kafka| kafka.value == Some(KafkaValue::Payload))
+            || http.is_some_and(|http| http.format == Some(HttpFormat::Payload))
+    }
+
+    fn remote(&self) -> Option<&Remote> {
+        match &self.way {
+            Way::Out(remote) => Some(remote),
+            Way::Back(_) => None,
+        }
+    }
+}
+
+impl Remote {
+    fn new(settings: &SinkSettings, secrets: Secrets) -> Result<Self, String> {
+        // A sink of 0.5.0 has no condition, and must keep its meaning.
+        let dialect = settings
+            .when
+            .as_ref()
+            .map_or(Dialect::Lenient, |_| Dialect::Strict);
+        let template = match (&settings.http, &settings.kafka) {
+            (Some(http), _) => body_template(http, dialect)?,
+            (_, Some(kafka)) => value_template(kafka)?,
+            _ => None,
+        };
+        let timeout = Duration::from_millis(settings.timeout_ms.into());
+        let dialer = Dialer {
+            target: targets::of(settings, timeout)?,
+            secrets,
+            timeout,
+        };
+        Ok(Self {
+            template,
+            pool: Pool::new(dialer.clone()),
+            dialer,
+        })
+    }
+
+    fn is_plain(&self) -> bool {
+        self.template.is_none() && !self.dialer.target.has_templates()
     }
 }
 
@@ -217,7 +321,7 @@ impl Source for Dialer {
 }
 
 /// The format and the content type decide how it writes a value.
-fn body_template(http: &HttpTarget) -> Result<Option<Template>, String> {
+fn body_template(http: &HttpTarget, dialect: Dialect) -> Result<Option<Template>, String> {
     let Some(text) = &http.template else {
         return Ok(None);
     };
@@ -244,8 +348,20 @@ fn body_template(http: &HttpTarget) -> Result<Option<Template>, String> {
     };
     let path = http.url.split('?').next().unwrap_or_default();
     let is_influx = path.ends_with("/write") || path.ends_with("/write_lp");
-    let template = Template::new("http.template", text, escape)?;
+    let template = Template::new("http.template", text, escape, dialect)?;
     Ok(Some(template.with_points(is_influx)))
+}
+
+fn value_template(kafka: &KafkaTarget) -> Result<Option<Template>, String> {
+    let escape = match kafka.value {
+        Some(KafkaValue::Payload) => Escape::Text,
+        Some(KafkaValue::Record) | None => Escape::Json,
+    };
+    let template = |text: &String| match text.trim() {
+        "" => Err("`kafka.template` is empty, so no message would be sent".into()),
+        _ => Template::new("kafka.template", text, escape, Dialect::Strict),
+    };
+    kafka.template.as_ref().map(template).transpose()
 }
 
 fn check(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<(), String> {

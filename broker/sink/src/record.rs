@@ -2,9 +2,8 @@
 
 use std::io;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
+use flotte_api::publish::Payload;
 use flotte_api::retained::MessageProperties;
 use flotte_api::sinks::{DeadLetter, SinkRecord};
 use flotte_cluster::handle::Stored;
@@ -56,10 +55,10 @@ impl Stamped {
 
     pub fn record(&self) -> SinkRecord {
         let Self { stamp, message } = self;
-        // PostgreSQL allows no null character in a text.
-        let text = str::from_utf8(&message.payload)
-            .ok()
-            .filter(|text| !text.contains('\0'));
+        let Payload {
+            payload,
+            payload_base64,
+        } = Payload::new(&message.payload);
         let properties = Some(&message.properties).filter(|bytes| !bytes.is_empty());
         SinkRecord {
             id: self.id(),
@@ -70,8 +69,8 @@ impl Stamped {
             retain: message.retain,
             timestamp: stamp.time_ms,
             timestamp_us: self.time_us(),
-            payload: text.map(Into::into),
-            payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
+            payload,
+            payload_base64,
             properties: properties.and_then(|bytes| MessageProperties::decode(bytes)),
         }
     }

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use crate::outages::Outages;
-use crate::plan::Plan;
+use crate::plan::{Plan, Surroundings};
 use crate::pump::Assignment;
-use crate::secrets::Secrets;
+use crate::skips::Skips;
 use crate::stand_ins::StandIns;
 use crate::stored::settings_of;
 
@@ -51,7 +51,8 @@ pub async fn run(
     cluster: Cluster,
     outages: Arc<Outages>,
     stand_ins: Arc<StandIns>,
-    secrets: Secrets,
+    skips: Arc<Skips>,
+    node: Surroundings,
     thread_count: usize,
 ) {
     let (mut threads, mut tick) = (Threads(None), tick::interval(tick::SLOW));
@@ -64,7 +65,9 @@ pub async fn run(
             .values()
             .filter(|one| !one.is_valid())
             .for_each(|one| one.stop.cancel());
-        for sink in cluster.sinks().all() {
+        let sinks = cluster.sinks().all();
+        skips.keep(&sinks);
+        for sink in sinks {
             let vacant = sink.lanes().iter().filter(|id| !running.contains_key(*id));
             let led = Vec::from_iter(
                 vacant
@@ -77,7 +80,7 @@ pub async fn run(
                 };
                 let sibling = running.values().find(|one| Arc::ptr_eq(&one.sink, &sink));
                 let plan = sibling.map_or_else(
-                    || Arc::new(settings_of(&sink).and_then(|all| Plan::new(all, secrets.clone()))),
+                    || Arc::new(settings_of(&sink).and_then(|all| Plan::new(all, node.clone()))),
                     |one| Arc::clone(&one.plan),
                 );
                 let (id, stop) = (lane.id.clone(), CancellationToken::new());
@@ -85,6 +88,7 @@ pub async fn run(
                     cluster: cluster.clone(),
                     outages: Arc::clone(&outages),
                     stand_ins: Arc::clone(&stand_ins),
+                    skips: Arc::clone(&skips),
                     sink: Arc::clone(&sink),
                     plan,
                     lane,

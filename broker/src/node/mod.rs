@@ -30,6 +30,7 @@ use flotte_core::state::{Bridges, Listeners, PendingConnects, Shared};
 use flotte_core::sys::{Sys, publish_client_events};
 use flotte_files::{Files, NOBODY};
 use flotte_log as log;
+use flotte_requests::Inbox;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -172,6 +173,7 @@ async fn serve(
     let admin = Admin::bind(&shared.config, ports.admin, files.admin).map_err(no_admin)?;
     let admin_address = admin.address();
     let (open, stop_admin) = (CancellationToken::new(), CancellationToken::new());
+    let inbox = Inbox::new(Arc::clone(&shared));
     let context = admin::Context {
         shared: Arc::clone(&shared),
         reloader,
@@ -179,6 +181,8 @@ async fn serve(
         vitals,
         sink_outages: Arc::default(),
         sink_stand_ins: Arc::default(),
+        sink_skips: Arc::default(),
+        inbox: Arc::clone(&inbox),
         open: open.clone(),
         controls: controls.clone(),
     };
@@ -188,6 +192,7 @@ async fn serve(
     let node = Running {
         shared,
         cluster,
+        inbox,
         listeners: ports.listeners,
         admin_address,
         shutdown,
@@ -217,7 +222,8 @@ fn start_sinks(context: &admin::Context) {
         context.shared.cluster().clone(),
         Arc::clone(&context.sink_outages),
         Arc::clone(&context.sink_stand_ins),
-        flotte_sink::Secrets(context.shared.config.sinks.secrets_dir.clone()),
+        Arc::clone(&context.sink_skips),
+        admin::surroundings(&context.shared),
         runtime::threads_for(cores()),
     ));
     tokio::spawn(admin::find_stand_ins(context.clone()));
@@ -308,6 +314,7 @@ fn shared_state(
 struct Running {
     shared: Arc<Shared>,
     cluster: Cluster,
+    inbox: Arc<Inbox>,
     listeners: Vec<Listener>,
     admin_address: SocketAddr,
     shutdown: CancellationToken,
@@ -337,6 +344,7 @@ impl Running {
             departure = self.ordered() => (Exit::Done, Some(departure)),
             why = self.cluster.fatal() => (died(&why), None),
         };
+        self.inbox.close().await;
         self.stop_listeners.cancel();
         // The clients are gone, so a remaining shortage of file descriptors may never end.
         flotte_cluster::descriptors::stop_waiting();
@@ -380,6 +388,7 @@ impl Running {
             Exit::Unreachable
         })?;
         let workers = Arc::new(workers);
+        self.inbox.open(&workers);
         flotte_bridge::start(&self.shared, &workers, self.stop_listeners.clone()).map_err(|e| {
             error!(error = %e, "cannot start the thread of the bridges");
             Exit::Unreachable

@@ -73,8 +73,8 @@ pub enum Error {
     )]
     HasSinks,
     /// The backup has sinks, which some member does not know.
-    #[error("the sinks of the backup need feature level 10: upgrade all nodes first")]
-    EarlySinks,
+    #[error("the sinks of the backup need feature level {0}: upgrade all nodes first")]
+    EarlySinks(FeatureLevel),
     /// This node's disk is full, or a group has no majority with room.
     #[error("the disk of this node is full, or those of a group are: make room, then try again")]
     DiskFull,

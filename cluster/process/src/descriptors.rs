@@ -64,7 +64,7 @@ pub fn limit() -> u64 {
 }
 
 /// Number of descriptors withheld from clients, in addition to those that a serving node has open. They are for the journal,
-/// snapshots, links, and connections to the other ports. These connections get at most five eighths in total, see [`share`].
+/// snapshots, links, and connections to the other ports. These connections get at most three quarters in total, see [`share`].
 pub fn reserve() -> u64 {
     let limit = limit();
     (limit / 8).clamp(RESERVE_MIN, RESERVE_MAX).min(limit / 3)

@@ -61,7 +61,11 @@ impl Sinks {
 
     /// One lane for each sink that matches, in a cluster with this many session groups.
     pub fn matching(&self, topic: &TopicName, publisher: &[u8], groups: u32) -> Vec<MatchedLane> {
-        let sinks = self.iter().filter(|sink| sink.filter_of(topic).is_some());
+        // The output of a sink enters no sink that publishes, so nothing loops.
+        let sinks = self
+            .iter()
+            .filter(|sink| sink.filter_of(topic).is_some())
+            .filter(|sink| !(sink.record.republishes && LaneId::fits(publisher)));
         let lanes = sinks.map(|sink| {
             let lane = sink.lanes[GroupId::of(publisher, sink.record.lanes).0 as usize - 1].clone();
             MatchedLane {
@@ -207,6 +211,22 @@ mod tests {
             })
             .unwrap();
         assert!(!sinks.own(&lanes[0].lane));
+    }
+
+    #[test]
+    fn the_output_of_a_sink_enters_only_sinks_that_do_not_publish() {
+        let mut sinks = Sinks::default();
+        sinks.restore(record("plain", 1)).unwrap();
+        let republishing = SinkRecord {
+            republishes: true,
+            ..record("again", 1)
+        };
+        sinks.restore(republishing).unwrap();
+        let lanes = |publisher: &[u8]| sinks.matching(&"a/b".try_into().unwrap(), publisher, 8);
+        assert_eq!(lanes(b"device").len(), 2);
+        let of_output = lanes(&sinks.get("again").unwrap().lanes()[0]);
+        assert_eq!(of_output.len(), 1);
+        assert!(of_output[0].lane.starts_with(b"$sink/plain/"));
     }
 
     #[test]

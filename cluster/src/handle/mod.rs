@@ -74,7 +74,7 @@ pub use sessions::DurableSession;
 pub use share_lane::LaneId;
 pub use shared_queues::SharedQueues;
 pub use shares::{JoinRights, ShareMembership};
-pub use sinks::{SinkCatalog, SinkLane};
+pub use sinks::{SinkCatalog, SinkLane, Tenure};
 use smallvec::SmallVec;
 pub use subscribed::Subscribed;
 use tokio_util::sync::CancellationToken;

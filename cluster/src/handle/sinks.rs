@@ -11,8 +11,8 @@ use flotte_cluster_types::id::GroupId;
 use flotte_mqtt::topic::TopicName;
 use flotte_proto::session_command::Command;
 use flotte_proto::{
-    AdvanceLane, ChangeSink, Enqueue, EnqueueReply, Precondition, Publication, Purge, SinkCopies,
-    SinkReply, meta_command,
+    AdvanceLane, AdvanceLaneReply, ChangeSink, Enqueue, EnqueueReply, Precondition, Publication,
+    Purge, SinkCopies, SinkReply, meta_command,
 };
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -33,6 +33,15 @@ pub struct SinkLane {
     incarnation: Arc<Incarnation>,
     pub group: GroupId,
     pub id: Bytes,
+}
+
+/// The time in which one pump alone may settle a lane.
+#[derive(Debug, Clone, Copy)]
+pub struct Tenure {
+    /// Each change of the lane must name this term.
+    pub term: u64,
+    /// It is higher than that of each earlier tenure.
+    pub epoch: u64,
 }
 
 impl SinkCatalog<'_> {
@@ -108,6 +117,32 @@ impl SinkLane {
             .and_then(|replica| replica.group.leader());
         drop(groups);
         leader == Some(self.node.id) && self.is_readable()
+    }
+
+    /// The term of the group, if this node leads it.
+    pub fn led_term(&self) -> Option<u64> {
+        let status = self.node.groups.read().get(&self.group)?.group.status();
+        (status.leader == Some(self.node.id)).then_some(status.term)
+    }
+
+    /// Commits an empty change in the term that this node leads. Resolves once the local replica has applied it, or to `None` if that
+    /// term is over.
+    pub fn begin_tenure(&self) -> BoxFuture<'_, Result<Option<Tenure>, Refused>> {
+        Box::pin(async {
+            let Some(term) = self.led_term() else {
+                return Ok(None);
+            };
+            let command = Command::AdvanceLane(AdvanceLane {
+                lane: self.id.clone(),
+                term,
+                ..AdvanceLane::default()
+            });
+            let proposed = self.incarnation.proposers.session(self.group, command);
+            let (epoch, reply) = proposed.await?;
+            self.node.replica_at(self.group, epoch).await;
+            let reply = AdvanceLaneReply::decode(reply).map_err(|_| Refused::NotServing)?;
+            Ok((!reply.is_late).then_some(Tenure { term, epoch }))
+        })
     }
 
     /// Tells whether this node holds its lease, and has a whole and current replica of the lane.

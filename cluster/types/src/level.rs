@@ -165,6 +165,9 @@ impl FeatureLevel {
     /// session overtakes after the death of its node.
     pub const FULL_FENCES: FeatureLevel = FeatureLevel(11);
 
+    /// A sink can have a condition, and can publish into the cluster. A change of a lane can be limited to one term.
+    pub const REPUBLISHING: FeatureLevel = FeatureLevel(11);
+
     /// The level assumed for log entries without one. The versions that write such entries support no higher level.
     pub const UNSAID_IN_ENTRIES: FeatureLevel = FeatureLevel(3);
 

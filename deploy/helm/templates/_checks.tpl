@@ -31,8 +31,8 @@
 {{- include "flotte.checkGateways" . }}
 
 {{- range $sink, $settings := ($values.sinks).declared }}
-  {{- if ne (len (pick $settings "http" "postgres" "kafka")) 1 }}
-    {{- fail (printf "sinks.declared.%s needs exactly one of http, postgres and kafka" $sink) }}
+  {{- if ne (len (pick $settings "http" "postgres" "kafka" "publish")) 1 }}
+    {{- fail (printf "sinks.declared.%s needs exactly one of http, postgres, kafka and publish" $sink) }}
   {{- end }}
 {{- end }}
 

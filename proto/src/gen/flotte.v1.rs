@@ -226,6 +226,9 @@ pub struct SinkRecord {
     /// All settings as in the API, in JSON. No state machine reads them. `paused` above overrides the one in here.
     #[prost(string, tag = "8")]
     pub settings: ::prost::alloc::string::String,
+    /// Since level 11: it publishes into the cluster. It takes no message that a sink has published.
+    #[prost(bool, tag = "9")]
+    pub republishes: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeSink {
@@ -3081,6 +3084,15 @@ pub struct AdvanceLane {
     /// From feature level 11 on: the present dead letters may be claimed, also by later commands.
     #[prost(bool, tag = "7")]
     pub resends: bool,
+    /// From feature level 11 on: the command has no effect in another term of the group. 0 = it holds in any term.
+    #[prost(uint64, tag = "8")]
+    pub term: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceLaneReply {
+    /// The command has named another term.
+    #[prost(bool, tag = "1")]
+    pub is_late: bool,
 }
 /// A part of a message that is too large for one command. The parts hold the properties, then the payload. Received parts are
 /// dropped when the incarnation of the proposing node ends. The reply is MessagePartReply.

@@ -10,4 +10,5 @@ mod doctor;
 mod inspection;
 mod nodes;
 mod publish;
+mod requests;
 mod retained;

@@ -11,6 +11,7 @@ mod many_retained;
 mod messages;
 mod packet_order;
 mod retained;
+mod senders;
 mod share_members;
 mod share_reassignment;
 pub mod shared;

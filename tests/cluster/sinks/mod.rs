@@ -2,6 +2,7 @@
 
 mod delivery;
 mod nodes;
+mod republishing;
 mod settings;
 mod storage;
 

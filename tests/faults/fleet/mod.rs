@@ -1,8 +1,11 @@
 //! Devices come and go, and an operator adds and revokes users, while nodes fail. A durable subscriber, a shared queue and a sink
-//! must get the presence events of all connections in order, and the last event of each client must be true.
+//! must get the presence events of all connections in order, and the last event of each client must be true. Beside that, sinks
+//! take and republish readings, and backends ask a device.
 
 mod judge;
 mod operator;
+mod outputs;
+mod requests;
 mod sink;
 
 use std::collections::BTreeMap;
@@ -43,6 +46,8 @@ struct Record {
     /// What came for each filter and then for the sink, by client.
     events: [BTreeMap<String, Vec<Event>>; FILTERS.len() + 1],
     readings: sink::Readings,
+    outputs: outputs::Outputs,
+    requests: requests::Requests,
 }
 
 pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
@@ -65,6 +70,17 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
     }
     let admin = &arena.admin_ports()[0];
     sink::add(&world, admin, seed).await;
+    clients.spawn(outputs::read(
+        Arc::clone(&world),
+        outputs::add(&world, admin).await,
+    ));
+    clients.spawn(requests::answer(
+        Arc::clone(&world),
+        requests::subscribed_device(&world).await,
+    ));
+    for port in arena.admin_ports() {
+        clients.spawn(requests::ask(Arc::clone(&world), port));
+    }
     for meter in 0..sink::METERS {
         clients.spawn(sink::measure(Arc::clone(&world), meter));
     }
@@ -94,6 +110,7 @@ pub async fn run(seed: u64, length: Length, nodes: u8, faults: usize) {
             .await;
         sleep(PAUSE).await;
     }
+    outputs::await_newest_retained(&world).await;
     assert!(clients.try_join_next().is_none(), "a client failed");
     let mut reasons = BTreeMap::<String, usize>::new();
     for event in world.record().events[0].values().flatten() {
@@ -129,7 +146,9 @@ impl World {
                     .map_err(|why| format!("{filter}, client {id}: {why}"))?;
             }
         }
-        record.readings.judge()
+        record.outputs.judge(&record.readings.acknowledged)?;
+        let (readings, requests) = (record.readings.judge()?, record.requests.judge()?);
+        Ok(format!("{readings}; requests by status: {requests:?}"))
     }
 
     /// Connects once, and records a success. The error has the code of the CONNACK, if one came.

@@ -21,7 +21,7 @@ pub const METERS: usize = 8;
 pub struct Readings {
     ids: BTreeSet<String>,
     /// The numbers that have got their PUBACK, and those that the target has stored, by client.
-    acknowledged: BTreeMap<String, Vec<u64>>,
+    pub acknowledged: BTreeMap<String, Vec<u64>>,
     stored: BTreeMap<String, Vec<u64>>,
     repeats: usize,
 }

@@ -99,4 +99,51 @@ export const steps = {
         await tab.confirm("Remove sink anyway");
         await tab.sees("main", "No sinks");
     },
+
+    async "a sink with a condition splits JSON into topics, and so answers a request"({ open, nodes }) {
+        const tab = await open();
+        tab.expected = /status of (400|404)/;
+        await tab.go("sinks");
+        await tab.press("Add a sink");
+        await tab.fill("Name", "split");
+        await tab.fill("Topic filters, one on each line", "gate/in");
+        await tab.page.locator("[name=kind]").selectOption("publish");
+        await tab.page.locator("[name=when]").fill("json.t >> 80");
+        await tab.page.locator("dialog [name=topic]").fill("gate/out/{{ item[0] }}");
+        await tab.page.locator("dialog [name=payload]").fill("{{ item[1] }} degrees");
+        await tab.page.locator("[name=each]").fill("json | items");
+        await tab.page.locator("[name=retain]").selectOption("same");
+        await tab.isTold("Add sink", "column 9");
+        await tab.page.locator("[name=when]").fill("json.t > 80");
+        await tab.assertAccessible();
+        await tab.confirm("Add sink");
+        await tab.sees("main", "json.t > 80", "gate/out/");
+        await tab.fill("Its topic", "gate/in");
+        for (const [payload, shown] of [
+            ['{"t": 20}', "would skip"],
+            ['{"t": "90"}', "compares the text"],
+            ['{"t": 90}', /gate\/out\/t[^]*90 degrees/],
+        ]) {
+            await tab.page.locator("#trial [name=payload]").fill(payload);
+            await tab.press("Try");
+            await tab.sees("#trial", shown);
+        }
+        await tab.assertAccessible();
+
+        const before = await nodes[0].api("sinks/split");
+        await tab.press("Edit");
+        await tab.page.locator("[name=when]").fill("");
+        await tab.confirm("Save");
+        const { when, publish } = await nodes[0].api("sinks/split");
+        assert.deepEqual([when, publish], [undefined, before.publish]);
+
+        await tab.go("ask", { topic: "gate/in" });
+        await tab.page.locator("[name=payload]").fill('{"t": 7}');
+        await tab.fill("Response topic", "gate/out/t");
+        await tab.press("Ask");
+        await tab.sees("main", "Answered in", "7 degrees");
+        await nodes[0].api("sinks/split", "DELETE");
+        await tab.press("Ask");
+        await tab.sees("main", /no subscription matches/i);
+    },
 };

@@ -23,6 +23,8 @@ const VIEWS = [
     ["topics", { topic: "config" }, '{"interval_s":10', "Content type: application/json"],
     ["live", { filter: "plant/+/pressure" }, "watching", /plant\/line-\d\/pressure/, '{"value":'],
     ["publish", {}, "Payload"],
+    ["ask", {}, "Response topic"],
+    ["counts", {}, "pressure", "plant/+/pressure", /\d\/s/],
     ["receivers", { topic: "plant/line-1/vibration" }, "control-room", "worker-2", "one of its group"],
     ["trace", {}, "Start trace"],
     ["shares", {}, "$share/analytics/plant/+/vibration", "2 of 2 connected", "worker-1", "nobody connected"],

@@ -28,6 +28,8 @@ pub struct Context {
     pub vitals: Arc<Vitals>,
     pub sink_outages: Arc<flotte_sink::Outages>,
     pub sink_stand_ins: Arc<flotte_sink::StandIns>,
+    pub sink_skips: Arc<flotte_sink::Skips>,
+    pub inbox: Arc<flotte_requests::Inbox>,
     /// Cancelled once all listeners accept clients.
     pub open: CancellationToken,
     pub controls: Controls,

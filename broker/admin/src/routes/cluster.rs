@@ -90,7 +90,7 @@ pub(super) fn cluster() -> Subject {
             id: "getCaller",
             summary: "The caller and its role",
             handler: buffered(me::me),
-            access: Access::Viewer,
+            access: Access::AnyRole,
             schema: |it| it.ok::<Me>(),
         },
         Route {

@@ -3,15 +3,22 @@
 use flotte_api::activity::{LiveFrame, LiveQuery};
 use flotte_api::page::{Page, PageQuery};
 use flotte_api::publish::{Publish, Published};
+use flotte_api::requests::{DeviceAnswer, DeviceRequest};
 use flotte_api::retained::{
     DeviceTopic, NewDeviceTopic, RetainedAnswer, RetainedLevel, RetainedLevelsQuery, RetainedQuery,
     TopicQuery,
 };
-use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkSettings, SinkTest, SkipQuery, Skipping};
+use flotte_api::sinks::{
+    DeadLetter, Rendered, Resending, SampleMessage, Sink, SinkSettings, SinkTest, SkipQuery,
+    Skipping,
+};
 use flotte_api::sparkplug::{SparkplugEntity, SparkplugQuery};
+use flotte_api::topic_counts::TopicCount;
 
 use crate::endpoints::activity::live;
-use crate::endpoints::messages::{device_topics, publish, retained_levels, topics};
+use crate::endpoints::messages::{
+    device_topics, publish, requests, retained_levels, topic_counts, topics,
+};
 use crate::endpoints::{sinks, sparkplug};
 use crate::server::route::{Access, Audit, Cost, Route, Subject, buffered};
 
@@ -22,12 +29,32 @@ pub(super) fn messages() -> Subject {
             id: "publish",
             summary: "Publish a message",
             handler: publish::endpoint(),
-            access: Access::Operator(Audit::Summary, Cost::Free),
+            access: Access::Publisher,
             schema: |it| {
                 it.body::<Publish>()
                     .ok::<Published>()
                     .errors(&[408, 503, 504, 507])
             },
+        },
+        Route {
+            request: "POST /requests",
+            id: "askDevice",
+            summary: "Send a command to a device, and wait for its answer",
+            handler: requests::endpoint(),
+            access: Access::Publisher,
+            schema: |it| {
+                it.body::<DeviceRequest>()
+                    .ok::<DeviceAnswer>()
+                    .errors(&[404, 408, 409, 429, 502, 503, 504, 507])
+            },
+        },
+        Route {
+            request: "GET /topic-counts",
+            id: "listTopicCounts",
+            summary: "The messages and bytes of the filters in `metrics.topics`",
+            handler: buffered(topic_counts::list),
+            access: Access::Viewer,
+            schema: |it| it.ok::<Page<TopicCount>>(),
         },
         Route {
             request: "GET /retained",
@@ -90,7 +117,7 @@ pub(super) fn messages() -> Subject {
     ];
     Subject {
         name: "messages",
-        about: "Publishing, retained messages, Sparkplug and the live view.",
+        about: "Publishing, requests to devices, retained messages, Sparkplug and the live view.",
         routes,
     }
 }
@@ -215,6 +242,14 @@ pub(super) fn sinks() -> Subject {
             schema: |it| it.ok::<SinkTest>().errors(&[404]),
         },
         Route {
+            request: "POST /sinks/{name}/render",
+            id: "renderSink",
+            summary: "What the sink would do with a message; nothing is sent",
+            handler: buffered(sinks::render::render),
+            access: Access::Operator(Audit::Summary, Cost::Free),
+            schema: |it| it.body::<SampleMessage>().ok::<Rendered>().errors(&[404]),
+        },
+        Route {
             request: "POST /sinks/{name}/skip",
             id: "skipRecords",
             summary: "Make dead letters of the records that have failed alone",
@@ -266,7 +301,7 @@ pub(super) fn sinks() -> Subject {
     ];
     Subject {
         name: "sinks",
-        about: "Queues that the cluster sends to HTTP services, PostgreSQL or Kafka.",
+        about: "Queues that the cluster sends to HTTP services, PostgreSQL or Kafka, or publishes again.",
         routes,
     }
 }

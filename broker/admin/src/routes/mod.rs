@@ -78,6 +78,14 @@ mod tests {
     }
 
     #[test]
+    fn a_publisher_may_only_publish_and_ask() {
+        let routes = subjects().into_iter().flat_map(|subject| subject.routes);
+        let open = routes.filter(|route| route.access.admits(Role::Publisher));
+        let open = Vec::from_iter(open.map(|route| route.request));
+        assert_eq!(open, ["GET /me", "POST /publish", "POST /requests"]);
+    }
+
+    #[test]
     fn each_change_needs_an_operator_and_the_audit_line_has_its_body_or_a_summary() {
         let subjects = subjects();
         let document = openapi::document(&subjects);
@@ -87,7 +95,8 @@ mod tests {
             let has_json = !operation["requestBody"]["content"]["application/json"].is_null();
             let is_right = match route.access {
                 Access::Operator(audit, _) => has_json != (audit == Audit::Target),
-                Access::Viewer => method == "GET",
+                Access::Publisher => has_json,
+                Access::AnyRole | Access::Viewer => method == "GET",
                 Access::Anybody => false,
             };
             assert!(is_right, "{}", route.request);

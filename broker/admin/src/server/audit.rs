@@ -1,4 +1,4 @@
-//! The audit log: one line for each request that needs an operator, and rate-limited lines for refused requests. A line says who
+//! The audit log: one line for each request that needs an operator or a publisher, and rate-limited lines for refused requests. A line says who
 //! asked, from where, for what, and with which result. It never contains a token or the payload of a message.
 
 use std::future::ready;

@@ -13,7 +13,7 @@ use flotte_auth::admin::TokensFile;
 use flotte_auth::admin::tokens::{Invalid, Name, Role};
 
 use super::audit::{self, Audit, Caller};
-use super::route::Access;
+use super::route::{self, Access};
 use super::routing::{Routes, Rules, Table};
 use super::{live_token, origin_guard, page};
 use crate::context::Context;
@@ -47,8 +47,8 @@ enum Denial {
     NotServed(&'static str),
     NoToken,
     Token(Invalid),
-    /// A viewer asks for something that needs an operator.
-    Role(Name),
+    /// The token with its role, and the role that the request needs.
+    Role(Name, Role, Role),
     Origin(origin_guard::Refusal),
 }
 
@@ -73,7 +73,7 @@ impl Gate {
     }
 
     /// Returns who the caller is, for the audit log, and the caller's role if the request may pass.
-    fn judge(&self, request: &Request, needed: Role) -> (String, Result<Role, Denial>) {
+    fn judge(&self, request: &Request, access: Access) -> (String, Result<Role, Denial>) {
         let origin = || origin_guard::check_origin(&self.context, request).map_err(Denial::Origin);
         let tokens = match &self.policy {
             Policy::Socket => return ("socket".into(), origin().and(Ok(Role::Operator))),
@@ -97,10 +97,16 @@ impl Gate {
             return (audit::STRANGER.into(), Err(Denial::NoToken));
         };
         let (name, verdict) = match tokens.check(&token, SystemTime::now()) {
-            Ok(entry) if entry.role == Role::Operator || needed == Role::Viewer => {
+            Ok(entry) if access.admits(entry.role) => {
                 (entry.name.clone(), origin().and(Ok(entry.role)))
             }
-            Ok(entry) => (entry.name.clone(), Err(Denial::Role(entry.name.clone()))),
+            Ok(entry) => {
+                let needed = access.role().unwrap_or(Role::Operator);
+                (
+                    entry.name.clone(),
+                    Err(Denial::Role(entry.name.clone(), entry.role, needed)),
+                )
+            }
             Err(Invalid::Expired(name)) => {
                 (name.clone(), Err(Denial::Token(Invalid::Expired(name))))
             }
@@ -122,15 +128,15 @@ impl Gate {
 
 async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -> Response {
     let access = gate.rules.access(request.method(), request.uri().path());
-    let Some(needed) = access.role() else {
+    if matches!(access, Access::Anybody) {
         return next.run(request).await;
-    };
+    }
     let is_page = page::is_read(request.method(), request.uri().path());
     // The page asks for the token, so its own files cannot need one.
     if is_page && matches!(gate.policy, Policy::Tokens(_)) {
         return next.run(request).await;
     }
-    let (who, verdict) = gate.judge(&request, needed);
+    let (who, verdict) = gate.judge(&request, access);
     if let Ok(role) = &verdict {
         let (who, role) = (who.clone(), role.to_string());
         request.extensions_mut().insert(Me { who, role });
@@ -139,7 +145,10 @@ async fn pass(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -
     gate.add_pass(&mut request);
     let caller = Caller { who, from };
     match (verdict, access) {
-        (Ok(_), Access::Anybody | Access::Viewer) => next.run(request).await,
+        (Ok(_), Access::Anybody | Access::AnyRole | Access::Viewer) => next.run(request).await,
+        (Ok(_), Access::Publisher) => {
+            audit::recorded(caller, route::Audit::Summary, request, next).await
+        }
         (Ok(_), Access::Operator(shown, _)) => audit::recorded(caller, shown, request, next).await,
         (Err(denial), _) => {
             gate.audit.refused(caller, &request, denial.label());
@@ -174,7 +183,7 @@ impl Denial {
             Denial::NoToken => "no_token",
             Denial::Token(Invalid::Short | Invalid::Unknown) => "bad_token",
             Denial::Token(Invalid::Expired(_)) => "expired",
-            Denial::Role(_) => "role",
+            Denial::Role(..) => "role",
             Denial::Origin(_) => "origin",
         }
     }
@@ -204,9 +213,9 @@ impl IntoResponse for Denial {
                 invalid,
                 format!("the token `{name}` has expired: create another one with `flotte token new`"),
             ),
-            Denial::Role(name) => (
+            Denial::Role(name, role, needed) => (
                 (StatusCode::FORBIDDEN, r#"Bearer error="insufficient_scope""#),
-                format!("the token `{name}` has the role viewer, and this request needs the role operator"),
+                format!("the token `{name}` has the role {role}, and this request needs the role {needed}"),
             ),
         };
         let kind = match status {

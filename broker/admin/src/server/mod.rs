@@ -1,6 +1,6 @@
 //! Serves HTTP on the admin port and socket, with a small connection limit. New connections evict idle connections, so that
 //! monitoring always gets through. A request is handled only after it has been received completely, except for
-//! the upload of a backup and a message to publish.
+//! the upload of a backup, a message to publish and a request to a device.
 
 pub(crate) mod audit;
 pub(crate) mod escape;
@@ -12,6 +12,7 @@ pub(crate) mod origin_guard;
 pub(crate) mod page;
 pub(crate) mod route;
 pub(crate) mod routing;
+pub(crate) mod slots;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -27,7 +28,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::serve::Listener;
-use flotte_cluster::eviction::{EvictionQueue, Place, Places};
+use flotte_cluster::eviction::Place;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use hyper::body::Incoming;
@@ -37,7 +38,6 @@ use hyper_util::rt::TokioIo;
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -47,6 +47,7 @@ use crate::erased;
 use crate::problem::{ErrorKind, problem};
 use route::Transfer;
 use routing::Routes;
+use slots::{Slot, Slots};
 
 /// Connection limit, enough for a few monitoring systems and operators. It is reduced if the open file limit is low.
 pub(crate) const CONNECTIONS_MAX: usize = 64;
@@ -78,7 +79,7 @@ pub(crate) struct Opened {
 pub(crate) async fn serve<L, F>(
     mut listener: L,
     open: impl Fn(L::Io, L::Addr) -> F,
-    places: Places,
+    slots: Slots,
     shutdown: CancellationToken,
 ) where
     L: Listener,
@@ -89,10 +90,12 @@ pub(crate) async fn serve<L, F>(
         loop {
             // `accept` logs errors itself, and pauses if there are too many open files.
             let (stream, peer) = listener.accept().await;
-            let permit = places.take(|| ended("room")).await;
-            let state = IdleState::new(Arc::clone(places.queue()));
-            let opening = Box::pin(open(stream, peer));
-            erased::detach(tasks.track_future(run(opening, state, shutdown.clone(), permit)));
+            let state = IdleState::new(slots.take().await);
+            let (opening, shutdown) = (Box::pin(open(stream, peer)), shutdown.clone());
+            erased::detach(tasks.track_future(async move {
+                run(opening, &state, shutdown).await;
+                state.slot.close();
+            }));
         }
     };
     shutdown.run_until_cancelled(accepting).await;
@@ -104,12 +107,11 @@ fn ended(reason: &'static str) {
     counter!("flotte_admin_connections_ended_total", "reason" => reason).increment(1);
 }
 
-/// Opens one connection and serves it until it closes. It holds its permit for that long.
+/// Opens one connection and serves it until it closes.
 async fn run(
     opening: BoxFuture<'static, Option<Opened>>,
-    state: Arc<IdleState>,
+    state: &Arc<IdleState>,
     shutdown: CancellationToken,
-    _permit: Option<OwnedSemaphorePermit>,
 ) {
     // A request that has already arrived takes precedence over an eviction.
     let opened = tokio::select! {
@@ -130,7 +132,7 @@ async fn run(
         if let Some(peer) = peer {
             request.extensions_mut().insert(peer);
         }
-        let (routes, state) = (routes.clone(), Arc::clone(&state));
+        let (routes, state) = (routes.clone(), Arc::clone(state));
         async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &state).await) }
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
@@ -198,7 +200,8 @@ async fn answer_streamed(request: Request, mut routes: Router, state: Arc<IdleSt
 /// Discards the part of the body that the handler has not read, so that a rejected caller receives the reason and not a reset.
 /// The connection counts as idle meanwhile.
 async fn answer_uploaded(request: Request, mut routes: Router, state: &IdleState) -> Response {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    head.extensions.insert(Arc::clone(&state.slot));
     let body = Arc::new(Mutex::new(body.into_data_stream().fuse()));
     let reader = || {
         let body = Arc::clone(&body);
@@ -216,7 +219,7 @@ async fn answer_uploaded(request: Request, mut routes: Router, state: &IdleState
 
 /// The idle state of a connection. Unless a request is being processed, the connection can time out or be evicted.
 struct IdleState {
-    queue: Arc<EvictionQueue>,
+    slot: Arc<Slot>,
     idle: Mutex<Option<Idle>>,
 }
 
@@ -226,9 +229,9 @@ struct Idle {
 }
 
 impl IdleState {
-    fn new(queue: Arc<EvictionQueue>) -> Arc<Self> {
+    fn new(slot: Arc<Slot>) -> Arc<Self> {
         let state = Self {
-            queue,
+            slot,
             idle: Mutex::new(None),
         };
         state.set_idle(FIRST_REQUEST_MAX);
@@ -241,7 +244,7 @@ impl IdleState {
 
     fn set_idle(&self, max: Duration) {
         *self.idle.lock() = Some(Idle {
-            place: self.queue.enter(),
+            place: self.slot.queue().enter(),
             deadline: Box::pin(sleep(max)),
         });
     }

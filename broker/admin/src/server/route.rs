@@ -42,7 +42,11 @@ pub(crate) struct Route {
 pub(crate) enum Access {
     /// Without a token, and under any host name: load balancers and Prometheus.
     Anybody,
+    /// With a token of any role.
+    AnyRole,
     Viewer,
+    /// The audit log gets a [`Summary`](super::audit::Summary) of the request.
+    Publisher,
     /// The request leaves a line in the audit log.
     Operator(Audit, Cost),
 }
@@ -135,13 +139,18 @@ async fn is_empty(body: Body) -> bool {
 }
 
 impl Access {
-    /// `None` if the request needs no role.
+    /// The least role that may send the request. `None` if it needs no certain one.
     pub(crate) fn role(self) -> Option<Role> {
         match self {
-            Access::Anybody => None,
+            Access::Anybody | Access::AnyRole => None,
             Access::Viewer => Some(Role::Viewer),
+            Access::Publisher => Some(Role::Publisher),
             Access::Operator(..) => Some(Role::Operator),
         }
+    }
+
+    pub(crate) fn admits(self, role: Role) -> bool {
+        role == Role::Operator || self.role().is_none_or(|needed| needed == role)
     }
 }
 

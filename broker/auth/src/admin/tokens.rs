@@ -15,10 +15,12 @@ const TOKEN_BYTES_MIN: usize = 32;
 const NAME_BYTES_MAX: usize = 64;
 const HASH_PREFIX: &str = "sha256:";
 
-/// What the holder of a token may do. An operator may do everything that a viewer may.
+/// What the holder of a token may do. An operator may do everything that the others may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Viewer,
+    /// It may publish messages and ask devices, but read nothing.
+    Publisher,
     Operator,
 }
 
@@ -47,7 +49,7 @@ pub enum Flaw {
     Fields,
     #[error("a name has 1 to {NAME_BYTES_MAX} ASCII letters, digits, `-`, `_`, `.` and `@`")]
     Name,
-    #[error("the role must be `viewer` or `operator`")]
+    #[error("the role must be `viewer`, `publisher` or `operator`")]
     Role,
     #[error("the hash must be `sha256:` and 64 hexadecimal digits, not the token itself")]
     Hash,
@@ -193,6 +195,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, Flaw> {
         match text {
             "viewer" => Ok(Self::Viewer),
+            "publisher" => Ok(Self::Publisher),
             "operator" => Ok(Self::Operator),
             _ => Err(Flaw::Role),
         }
@@ -203,6 +206,7 @@ impl fmt::Display for Role {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             Self::Viewer => "viewer",
+            Self::Publisher => "publisher",
             Self::Operator => "operator",
         })
     }

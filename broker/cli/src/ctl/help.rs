@@ -11,7 +11,7 @@ const HEADINGS: [(&str, &str); 8] = [
     ("Access", "users roles bans acl"),
     (
         "Messages",
-        "publish retained receivers routes why trace traces sinks bridges device-topics",
+        "publish request retained receivers routes why trace traces sinks bridges device-topics",
     ),
     ("Settings in a file", "apply export"),
     (

@@ -14,6 +14,7 @@ pub mod help;
 mod http;
 mod objects;
 mod publish;
+mod request;
 mod retained;
 mod retained_tree;
 mod screen;
@@ -154,12 +155,14 @@ enum Command {
     Sparkplug(sparkplug::Arguments),
     /// Publish a message.
     Publish(publish::Arguments),
+    /// Send a command to a device, and print its answer. Exits with 27 if none comes in time.
+    Request(request::Arguments),
     /// Add, change, disable and import the users that the cluster stores.
     Users {
         #[command(subcommand)]
         command: Option<users::UsersCommand>,
     },
-    /// Send messages to an HTTP service, PostgreSQL or Kafka.
+    /// Send messages to an HTTP service, PostgreSQL or Kafka, or publish them in another shape.
     Sinks {
         #[command(subcommand)]
         command: Option<sinks::SinksCommand>,
@@ -305,6 +308,7 @@ impl Arguments {
             Command::Retained { command } => return retained::run(&api, self.json, command),
             Command::Sparkplug(arguments) => return arguments.run(&api, self.json),
             Command::Publish(arguments) => return arguments.run(&api, self.json),
+            Command::Request(arguments) => return arguments.run(&api, self.json),
             Command::DeviceTopics { command } => {
                 return device_topics::run(&api, self.json, command);
             }

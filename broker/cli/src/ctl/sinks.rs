@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use flotte_api::Exit;
 use flotte_api::output::note;
-use flotte_api::sinks::{DeadLetter, Resending, Sink, SinkTest, Skipping};
+use flotte_api::sinks::{DeadLetter, Rendered, Resending, SampleMessage, Sink, SinkTest, Skipping};
 use flotte_text::text_file;
 use flotte_text::visible::{Visible, cut};
 use serde_json::{Map, Value, json};
@@ -43,6 +43,21 @@ pub(super) enum SinksCommand {
     Resume(Named),
     /// Connect to the target, and send an empty batch. Exits with 1 if that fails.
     Test(Named),
+    /// Show what the sink would do with a message. Nothing is sent. Exits with 1 if it would become a dead letter.
+    Render {
+        /// The name of the sink.
+        name: String,
+        /// The topic of the message.
+        topic: String,
+        /// Its payload.
+        payload: String,
+        /// The client id of its publisher.
+        #[arg(long, value_name = "ID")]
+        clientid: Option<String>,
+        /// The user name of its publisher.
+        #[arg(long, value_name = "NAME")]
+        username: Option<String>,
+    },
     /// Make a dead letter of each record that has failed alone, so that its lane goes on. Exits with 1 if there is none.
     Skip {
         /// The name of the sink.
@@ -127,6 +142,22 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 ),
             )
         }
+        SinksCommand::Render {
+            name,
+            topic,
+            payload,
+            clientid,
+            username,
+        } => {
+            let sample = SampleMessage {
+                topic,
+                payload: Some(payload),
+                payload_base64: None,
+                clientid,
+                username,
+            };
+            return show_rendered(&api.post(&path(&name, "/render"), &json!(sample))?, json);
+        }
         SinksCommand::Skip { name, run } => {
             let path = path(&name, &format!("/skip?run={run}"));
             let skipping: Skipping = api.post(&path, &json!({}))?;
@@ -174,6 +205,29 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
     Ok(Exit::Done)
 }
 
+fn show_rendered(rendered: &Rendered, json: bool) -> Result<Exit, CtlError> {
+    let mut text = String::from(if rendered.skipped { "skipped\n" } else { "" });
+    for output in &rendered.outputs {
+        text.extend(
+            output
+                .topic
+                .iter()
+                .map(|topic| format!("{} ", Visible(topic))),
+        );
+        let payload = output.payload.clone().into_bytes();
+        text += &format!("{}\n", Visible(String::from_utf8_lossy(&payload)));
+    }
+    write(&if json { pretty(&json!(rendered)) } else { text })?;
+    if !rendered.matched {
+        note("no filter of the sink matches this topic, so it would not get the message");
+    }
+    let Some(why) = &rendered.error else {
+        return Ok(Exit::Done);
+    };
+    note(format_args!("a dead letter: {}", Visible(why)));
+    Ok(Exit::Refused)
+}
+
 fn read(path: &Path) -> Result<Map<String, Value>, String> {
     let text = if path == "-" {
         io::read_to_string(io::stdin().take(FILE_BYTES_MAX + 1))
@@ -214,7 +268,8 @@ fn table(sinks: &[Sink]) -> String {
             (Some(http), ..) => http.url.clone(),
             (_, Some(postgres), _) => postgres.url.clone(),
             (.., Some(kafka)) => format!("kafka:{}", kafka.topic),
-            _ => "-".into(),
+            _ => (settings.publish.as_ref())
+                .map_or("-".into(), |one| format!("publish:{}", one.topic)),
         };
         let state = json!(state).as_str().unwrap_or_default().into();
         table.push(vec![

@@ -369,7 +369,10 @@ fn flatten(
         DeValue::Table(table) if table.is_empty() => {
             empty_tables.push((path.to_owned(), origin(at)))
         }
-        DeValue::Table(table) if !crate::auth::Templates::KEYS.contains(&path) => {
+        DeValue::Table(table)
+            if !crate::auth::Templates::KEYS.contains(&path)
+                && path != crate::metrics::CountedTopics::KEY =>
+        {
             for (key, value) in table {
                 let path = format!("{path}.{}", key.get_ref());
                 flatten(

@@ -46,6 +46,9 @@ section! {
         insecure: bool = false;
         /// Whether `/` serves the web page. The page is served only where the API is.
         dashboard: bool = true;
+        /// The most calls of `POST /api/v1/requests` that wait for a device at this node. Each holds an open file, so fewer may wait if
+        /// the process may have less than 20,000 of those.
+        requests_max: u32 = 1_000, in 1..=2_000;
     }
 }
 

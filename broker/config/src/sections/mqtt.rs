@@ -82,6 +82,9 @@ section! {
         acl_refused: AclRefused = AclRefused::Drop;
         /// Whether payloads are validated: a payload that is marked as UTF-8 must be valid UTF-8 (0x99).
         strict: bool = true;
+        /// Whether the node appends the user properties `flotte-clientid` and `flotte-username` to each publish and will. A client may
+        /// send these names itself, so subscribers must read the last pair. Set it on all nodes.
+        sender_properties: bool = false;
         /// The Response Information for 5.0 clients that request it, as the basis of their response topics. `%c` stands for the
         /// client identifier. Unset: none is sent.
         response_information: Option<ShortText> = None;

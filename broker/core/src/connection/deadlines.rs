@@ -164,14 +164,14 @@ impl Connection {
 
     /// Tells whether keep-alive runs. It does not while the broker itself has paused reading, or while a bridge is behind.
     fn must_keep_alive(&self) -> bool {
-        let is_bridge = || self.worker.shared.bridges.own(&self.session.client);
+        let is_bridge = || self.worker.shared.is_own_client(&self.session.client);
         !(self.is_paused() || self.is_overfull() && is_bridge())
     }
 
     /// Returns when to disconnect a client that has stopped reading a large message.
     fn stalled_at(&self, now_ms: u64) -> Option<u64> {
         // A bridge stops reading while its connection is slow. Its own keep-alive finds a dead connection.
-        let may_stall = self.blocked && !self.worker.shared.bridges.own(&self.session.client);
+        let may_stall = self.blocked && !self.worker.shared.is_own_client(&self.session.client);
         let blocked = may_stall.then(|| self.session.output().lock());
         blocked.and_then(|mut output| output.stalled_at(now_ms))
     }

@@ -14,6 +14,7 @@ use flotte_mqtt::{QoS, packet};
 use super::handshake::admit::Denied;
 use super::publish;
 use crate::admission::Refusal;
+use crate::direct::sender::sign_will;
 use crate::router::qos_from;
 use crate::state::Shared;
 
@@ -73,6 +74,16 @@ pub(super) fn checked(
         return Err(Refusal::Will.into());
     }
     Ok((topic, will))
+}
+
+/// Completes a checked will, once its client has logged in.
+pub(super) fn of_sender(
+    shared: &Shared,
+    will: OutboxMessage,
+    topic: &TopicName,
+    subject: &Subject,
+) -> OutboxMessage {
+    with_author(shared, sign_will(shared, will, subject), topic, subject)
 }
 
 /// Adds the author to a will, because the ACL checks the will again when it is published.

@@ -85,6 +85,7 @@ const LABELLED: &[(&str, &str, &[&str])] = &[
     ("flotte_acl_denied_total", "action", &["connect", "publish", "subscribe", "will", "deliver"]),
     ("flotte_retained_refused_total", "reason", &["quota"]),
     ("flotte_bans_refused_total", "reason", &["quota"]),
+    ("flotte_requests_total", "result", &["answered", "timeout", "unmatched", "refused"]),
     ("flotte_admin_publishes_total", "result", &["placed", "invalid", "no_room", "busy", "not_serving", "unconfirmed"]),
     ("flotte_subscriptions_refused_total", "reason", &["quota", "memory"]),
     ("flotte_cluster_port_refused_total", "reason", &["tls", "handshake", "oversized", "probes"]),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotte_cluster::handle::{Patience, Progress};
 use flotte_cluster::id::GroupId;
+use flotte_cluster::sinks::LaneId;
 use flotte_cluster::wire::{Enqueue, EnqueueReply, Origin, Publication};
 use flotte_config::durability::Ack;
 use flotte_mqtt::QoS;
@@ -94,6 +95,8 @@ impl Router {
         message.dedup_key.is_none()
             && matched.is_stored(message.route_qos())
             && self.durability.ack_of(&message.topic) == Ack::Local
+            // A sink deletes the original once its output is confirmed.
+            && !LaneId::fits(message.publisher.as_bytes())
     }
 
     /// Hands a message to the groups with matching durable sessions or sinks. Adds the full ones to `full`.

@@ -11,8 +11,8 @@ use flotte_mqtt::QoS;
 use flotte_mqtt::session::{Delivery, DropReason, Settled, Stage, WINDOW_MAX};
 use flotte_otlp::Span;
 
-use super::Router;
 use super::access::allowed_qos;
+use super::{Router, deadline};
 use crate::session::{Durable, Output, Session, Wake, now_ms};
 
 /// How long a client may take for a message, after later ones have used up all other packet ids.
@@ -100,6 +100,7 @@ impl Router {
         let (stage, delivery) = stored.delivery(copy)?;
         let is_lost = delivery.is_none() && stage != Stage::Received;
         let mut delivery = delivery.unwrap_or_else(Delivery::of_nothing);
+        deadline::apply(self.cluster(), &mut delivery.message);
         let mut void = is_lost.then_some(Settled::Dropped(DropReason::Invalid));
         if let Some(rules) = rules.filter(|_| stage != Stage::Received) {
             let topic = &delivery.message.topic;

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Router;
+use super::counted::CountedBy;
 use super::share::detour::{Detouring, Entry};
 use super::share::node_choice::{Chooser, Criteria};
 use super::subscriptions::Target;
@@ -43,6 +44,7 @@ pub struct Matched {
     pub sinks: Vec<MatchedLane>,
     /// `targets` is empty because No Local excludes the publisher's own subscription.
     pub is_own: bool,
+    pub(super) counted_by: CountedBy,
     /// Caches [`Router::follows_ordered`].
     pub(super) follows_ordered: OnceLock<bool>,
     /// Set for a device topic. The group of the owner is among `groups`, and the owner's durable session is not in `targets`.
@@ -235,6 +237,7 @@ impl Router {
                 .sinks()
                 .matching_lanes(topic, publisher.as_bytes()),
             is_own,
+            counted_by: self.topic_counters.matching(topic),
             follows_ordered: OnceLock::new(),
             owner,
         }

@@ -5,6 +5,8 @@ mod access;
 mod announce;
 mod buffer_grants;
 mod completion;
+mod counted;
+pub mod deadline;
 mod device_replay;
 mod durable_replay;
 mod enqueue;
@@ -25,6 +27,7 @@ mod subscriptions;
 use announce::Announcements;
 pub use buffer_grants::{BufferGrants, Grant};
 pub use completion::{AckTarget, Completion};
+pub use counted::TopicCounters;
 pub use enqueue::{DiskVerdict, ForGroups};
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
 pub(crate) use order::count_abandoned;
@@ -124,6 +127,7 @@ pub struct Router {
     leaving: AtomicBool,
     /// Traces and live views.
     taps: Taps,
+    pub topic_counters: TopicCounters,
     /// The node has a ring of client events.
     records_events: bool,
     /// The source of `$SYS` values. Unset if there are none.
@@ -173,6 +177,7 @@ impl Router {
             tracer: Tracer::default(),
             leaving: AtomicBool::new(false),
             taps: Taps::default(),
+            topic_counters: TopicCounters::new(&config.metrics.topics),
             records_events,
             sys: OnceLock::new(),
             retained_rate: NonZeroU32::new(config.retained.delivery_rate),

@@ -223,9 +223,10 @@ impl Router {
         flushed.map(drop).boxed()
     }
 
-    /// Shows a message that this node routes to the traces and live views.
+    /// Shows a message that this node routes to the traces, live views and counters of topics.
     #[inline]
     pub(crate) fn show(&self, message: &Outgoing, matched: &Matched) {
+        (self.topic_counters).count(matched.counted_by, message.payload.len());
         self.taps.published(message, || matched.describe());
         self.trace_denied(message, matched.denied);
     }

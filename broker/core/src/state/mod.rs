@@ -41,6 +41,9 @@ use crate::notices::{Cause, Notices};
 use crate::router::{AckTarget, Completion, Router};
 use crate::session::{Limits, Registry, Session};
 
+/// The client that receives the answers to a node's requests has this id, followed by 32 random hexadecimal digits.
+pub const INBOX_PREFIX: &str = "$requests/";
+
 /// The state that all workers share.
 pub struct Shared {
     /// The whole configuration.
@@ -183,11 +186,18 @@ impl Shared {
         format!("{:016x}", self.cluster().cluster_id())
     }
 
-    /// The connected clients that a drain or a rebalancing may move. A bridge leaves by itself.
+    /// The connected clients that a drain or a rebalancing may move. The node's own clients leave by themselves.
     pub fn movable_clients(&self) -> Vec<Arc<Session>> {
         let mut all = self.registry.all();
-        all.retain(|session| session.is_connected() && !self.bridges.own(&session.client));
+        all.retain(|session| session.is_connected() && !self.is_own_client(&session.client));
         all
+    }
+
+    /// Tells whether a client id is that of a bridge or an inbox. No other client may use it.
+    pub fn is_own_client(&self, client: &str) -> bool {
+        let is_random =
+            |rest: &str| rest.len() == 32 && rest.bytes().all(|one| one.is_ascii_hexdigit());
+        self.bridges.own(client) || client.strip_prefix(INBOX_PREFIX).is_some_and(is_random)
     }
 
     /// The longest time that a healthy cluster needs to answer.

@@ -4,6 +4,7 @@
 //! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
 mod burial;
+mod republishing;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,9 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotte_cluster::handle::{Cluster, LaneView, QueueWatcher, QueuedCopy, Refused, SinkLane};
+use flotte_cluster::handle::{
+    Cluster, LaneView, QueueWatcher, QueuedCopy, Refused, SinkLane, Tenure,
+};
 use flotte_cluster::sinks::Sink;
 use flotte_cluster::wire::{AdvanceLane, Fate, SettledRun};
 use futures::future::{BoxFuture, OptionFuture};
@@ -25,6 +28,7 @@ use crate::outages::{Outages, Suspect};
 use crate::plan::{FILES_EVERY, Plan};
 use crate::pool::Loan;
 use crate::record::Stamped;
+use crate::skips::Skips;
 use crate::stand_ins::{LEASE, StandIns};
 use crate::targets::{Failure, shortened};
 
@@ -46,6 +50,7 @@ pub(crate) struct Assignment {
     pub cluster: Cluster,
     pub outages: Arc<Outages>,
     pub stand_ins: Arc<StandIns>,
+    pub skips: Arc<Skips>,
     pub sink: Arc<Sink>,
     pub plan: Arc<Result<Plan, String>>,
     pub lane: SinkLane,
@@ -56,6 +61,8 @@ struct Pump<'a> {
     assignment: &'a Assignment,
     plan: &'a Plan,
     course: Course,
+    /// With the time of its start. Only a pump that publishes into the cluster has one.
+    tenure: Option<(Tenure, Instant)>,
     /// Unset at the start, and after a connect has failed.
     has_files: bool,
     /// The number of the first message without an outcome.
@@ -127,6 +134,7 @@ impl Assignment {
             assignment: self,
             plan,
             course,
+            tenure: None,
             has_files: false,
             next: 0,
             ahead: BTreeMap::new(),
@@ -171,12 +179,13 @@ impl<'a> Pump<'a> {
         } = self.assignment;
         let is_active = !sink.record.paused;
         // One lane connects without a message, so that the state of a new sink shows a wrong password.
-        let mut must_connect = is_active && lane.id == sink.lanes()[0];
-        // After a start or an election, the replica may still show messages that are settled.
-        stop.run_until_cancelled(lane.advance(AdvanceLane::default()))
-            .await
-            .transpose()?;
+        let mut must_connect =
+            is_active && lane.id == sink.lanes()[0] && self.plan.outlet().is_none();
+        stop.run_until_cancelled(self.begin()).await.transpose()?;
         while self.assignment.is_valid()
+            && self
+                .tenure
+                .is_none_or(|(tenure, _)| lane.led_term() == Some(tenure.term))
             && let Some(view) = lane.view()
         {
             if view.first > self.next {
@@ -193,7 +202,16 @@ impl<'a> Pump<'a> {
                 .await?;
             } else if is_active && !self.has_files {
                 self.check_files().await;
+            } else if is_active && self.next < view.claimed_end {
+                self.deliver(view.claimed_end).await?;
+                tokio::task::yield_now().await;
+            } else if claim_in == Some(Duration::ZERO) {
+                self.propose(CLAIMED_BATCHES).await?;
             } else if must_connect {
+                // This comes last, because skipped messages need no target.
+                if self.settle_at.is_some() {
+                    drop(self.propose(0));
+                }
                 match self.borrow().await {
                     Ok(loan) => {
                         loan.give_back();
@@ -201,11 +219,6 @@ impl<'a> Pump<'a> {
                     }
                     Err(failure) => self.back_off(failure.why).await,
                 }
-            } else if is_active && self.next < view.claimed_end {
-                self.deliver(view.claimed_end).await?;
-                tokio::task::yield_now().await;
-            } else if claim_in == Some(Duration::ZERO) {
-                self.propose(CLAIMED_BATCHES).await?;
             } else {
                 outages.end(&lane.id);
                 tokio::select! {
@@ -216,6 +229,17 @@ impl<'a> Pump<'a> {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// After a start or an election, the replica may still show messages that are settled. A first commit ends that.
+    async fn begin(&mut self) -> Result<(), Refused> {
+        let lane = &self.assignment.lane;
+        if self.plan.outlet().is_none() {
+            return lane.advance(AdvanceLane::default()).await;
+        }
+        let tenure = lane.begin_tenure().await?.ok_or(Refused::Overtaken)?;
+        self.tenure = Some((tenure, Instant::now()));
         Ok(())
     }
 
@@ -328,6 +352,9 @@ impl<'a> Pump<'a> {
             return Ok(Next::Pause(self.course.pause()));
         };
         drop(copies);
+        if let Some((outlet, tenure)) = self.plan.outlet().zip(self.tenure) {
+            return self.republish(outlet, tenure, batch).await;
+        }
         let all = Vec::from_iter(batch.fates.iter().map(|(number, _)| *number));
         if batch.items.is_empty() {
             let now = Instant::now();
@@ -433,6 +460,7 @@ impl<'a> Pump<'a> {
     async fn finish(&mut self, batch: Batch) -> Result<(), Refused> {
         let Assignment { lane, outages, .. } = self.assignment;
         self.assignment.bury(batch.dead).await?;
+        (self.assignment.skips).add(&self.assignment.sink, batch.skipped);
         let before = self.next;
         for (number, fate) in batch.fates {
             self.ahead.insert(number, fate);
@@ -549,6 +577,7 @@ impl<'a> Pump<'a> {
         self.settle_at = None;
         AdvanceLane {
             settled: std::mem::take(&mut self.settled),
+            term: self.tenure.map_or(0, |(tenure, _)| tenure.term),
             claim_messages: batches * u64::from(self.plan.settings.batch_max_messages),
             claim_bytes: batches * u64::from(self.plan.settings.batch_max_bytes),
             ..AdvanceLane::default()

@@ -1,4 +1,4 @@
-//! What all kinds of target have in common.
+//! What all targets outside the cluster have in common.
 
 mod hosts;
 mod http;
@@ -32,7 +32,7 @@ pub(crate) trait Target: Send + Sync {
 
     fn sharing(&self) -> Sharing;
 
-    /// Tells whether [`Target::address`] must be called.
+    /// Tells whether [`Target::address`] does anything.
     fn has_templates(&self) -> bool {
         false
     }
@@ -134,13 +134,19 @@ impl Failure {
 
 pub(crate) fn of(settings: &SinkSettings, timeout: Duration) -> Result<Arc<dyn Target>, String> {
     Ok(
-        match (&settings.http, &settings.postgres, &settings.kafka) {
-            (Some(one), None, None) => Arc::new(http::Service::new(one)?),
-            (None, Some(one), None) => Arc::new(postgres::Database::new(one)?),
-            (None, None, Some(one)) => Arc::new(kafka::Kafka::new(one, timeout)?),
+        match (
+            &settings.http,
+            &settings.postgres,
+            &settings.kafka,
+            &settings.publish,
+        ) {
+            (Some(one), None, None, None) => Arc::new(http::Service::new(one)?),
+            (None, Some(one), None, None) => Arc::new(postgres::Database::new(one)?),
+            (None, None, Some(one), None) => Arc::new(kafka::Kafka::new(one, timeout)?),
             _ => {
                 return Err(
-                    "a sink needs exactly one target: `http`, `postgres` or `kafka`".into(),
+                    "a sink needs exactly one target: `http`, `postgres`, `kafka` or `publish`"
+                        .into(),
                 );
             }
         },

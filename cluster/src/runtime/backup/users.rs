@@ -67,6 +67,7 @@ pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<
                 "their `connect` rules or previous passwords need feature level {level}: upgrade all nodes first"
             )));
         }
+        let level = node.meta.read().feature_level();
         match record {
             Record::Role(role) if own.role(&role.name).is_none() => {
                 memory += role_memory(&role);
@@ -74,9 +75,13 @@ pub(super) async fn check_budget(node: &Node, mut reader: Reader<'_>) -> Result<
             }
             Record::User(user) if own.user(&user.name).is_none() => memory += user_memory(&user),
             Record::Head(_) | Record::Role(_) | Record::User(_) => {}
-            Record::Sink(_) if node.meta.read().feature_level() < FeatureLevel::SINKS => {
-                return Err(Error::EarlySinks);
+            Record::Sink(_) if level < FeatureLevel::SINKS => {
+                return Err(Error::EarlySinks(FeatureLevel::SINKS));
             }
+            Record::Sink(sink) if sink.republishes && level < FeatureLevel::REPUBLISHING => {
+                return Err(Error::EarlySinks(FeatureLevel::REPUBLISHING));
+            }
+            Record::Sink(_) => {}
             _ => break,
         }
     }

@@ -258,9 +258,10 @@ impl GroupMachine {
 }
 
 impl Machine for GroupMachine {
-    fn apply(&self, index: u64, _term: u64, entry: Bytes) -> Result<Bytes, Fatal> {
+    fn apply(&self, index: u64, term: u64, entry: Bytes) -> Result<Bytes, Fatal> {
         let mut effects = Effects::default();
         let mut state = self.write();
+        state.term = term;
         let reply = state.apply_commands(self.group, index, &entry, &mut effects);
         self.time.moved_to(state.time_ms());
         self.last_epoch.store(state.last_epoch(), Ordering::Release);

@@ -51,7 +51,7 @@ pub(crate) fn refusal(kind: ErrorKind, error: &Error) -> Response {
         | Error::Ban(_)
         | Error::Users(_)
         | Error::HasSinks
-        | Error::EarlySinks
+        | Error::EarlySinks(_)
         | Error::Repeated
         | Error::Sealed(_)
         | Error::Superseded => StatusCode::CONFLICT,

@@ -9,13 +9,14 @@ use bytes::Bytes;
 use flotte_api::publish::Publish;
 use flotte_cluster::wire::Origin;
 use flotte_config::Config;
+use flotte_core::direct::limits::{self, Excess};
+use flotte_core::direct::sender;
 use flotte_core::router::Outgoing;
 use flotte_core::session::now_ms;
-use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::property::{Properties, Property};
 use flotte_mqtt::session::Message;
-use flotte_mqtt::topic::TopicName;
-use flotte_mqtt::{ByteStr, ClientId, QoS, Version, codec};
+use flotte_mqtt::topic::{Mountpoint, TopicName};
+use flotte_mqtt::{ByteStr, ClientId, QoS};
 
 /// Why a request cannot be published, now or later.
 #[derive(Debug)]
@@ -30,14 +31,24 @@ impl Invalid {
         Invalid { status, detail }
     }
 
-    fn field(name: &str, why: impl Display) -> Invalid {
+    pub(crate) fn field(name: &str, why: impl Display) -> Invalid {
         Invalid::new(StatusCode::BAD_REQUEST, format!("`{name}`: {why}"))
     }
 }
 
-/// Takes the payload out of a request.
-pub(crate) fn take_payload(asked: &mut Publish) -> Result<Bytes, Invalid> {
-    match (asked.payload.take(), asked.payload_base64.take()) {
+impl From<Excess> for Invalid {
+    fn from(excess: Excess) -> Self {
+        let status = match excess {
+            Excess::Field(..) => StatusCode::BAD_REQUEST,
+            Excess::Size { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+        };
+        Invalid::new(status, excess.to_string())
+    }
+}
+
+/// Takes the fields `payload` and `payload_base64` of a request.
+pub(crate) fn payload(text: Option<String>, encoded: Option<String>) -> Result<Bytes, Invalid> {
+    match (text, encoded) {
         (Some(_), Some(_)) => Err(Invalid::field(
             "payload",
             "leave out it or `payload_base64`",
@@ -48,31 +59,42 @@ pub(crate) fn take_payload(asked: &mut Publish) -> Result<Bytes, Invalid> {
 }
 
 /// Checks a request against the standard and the configuration.
-pub(crate) fn message(
+pub(super) fn message(
     asked: &Publish,
     payload: Bytes,
     config: &Config,
 ) -> Result<Outgoing, Invalid> {
-    let qos = QoS::try_from(asked.qos).map_err(|_| Invalid::field("qos", "expected 0, 1 or 2"))?;
-    if qos > config.mqtt.max_qos {
-        return Err(Invalid::field("qos", "it is above `mqtt.max_qos`"));
-    }
-    if asked.retain && !config.mqtt.retain_available {
-        return Err(Invalid::field("retain", "`mqtt.retain_available` is off"));
-    }
+    message_to(
+        topic("topic", &asked.topic, None, config)?,
+        asked,
+        payload,
+        config,
+    )
+}
+
+/// Like [`message`], with a topic that is checked already.
+pub(super) fn message_to(
+    topic: TopicName,
+    asked: &Publish,
+    payload: Bytes,
+    config: &Config,
+) -> Result<Outgoing, Invalid> {
     let end = |seconds| now_ms() + u64::from(seconds) * 1_000;
-    let content = Message {
-        topic: topic(&asked.topic, config)?,
+    let mut content = Message {
+        topic,
         payload,
         properties: properties(asked)?,
-        qos,
+        qos: QoS::try_from(asked.qos).map_err(|_| Invalid::field("qos", "expected 0, 1 or 2"))?,
         retain: asked.retain,
         // No client has the empty id. So No Local excludes nobody, and no fence applies.
         publisher: ClientId::default(),
         expires_at_ms: asked.expiry_s.map(end),
         is_ordered: false,
     };
-    check_size(&content, asked.expiry_s, config)?;
+    limits::check(&content, config)?;
+    if config.mqtt.sender_properties {
+        sender::append(&mut content.properties, "", None);
+    }
     Ok(Outgoing {
         // Without an origin it would count as a `$SYS` message, which durable sessions never queue.
         origin: Some(Origin::default()),
@@ -80,18 +102,23 @@ pub(crate) fn message(
     })
 }
 
-fn topic(text: &str, config: &Config) -> Result<TopicName, Invalid> {
-    let topic = TopicName::try_from(text).map_err(|why| Invalid::field("topic", why))?;
-    let why = if topic.level_count() > usize::from(config.mqtt.max_topic_levels) {
-        "it has more levels than `mqtt.max_topic_levels`"
-    } else if config.sparkplug.reserves(&topic) {
-        "only the broker writes to `$sparkplug/`: see `sparkplug.aware`"
-    } else if config.mqtt.refuses_topic(&topic) {
-        "topics that begin with `$` are reserved: see `mqtt.dollar_topics`"
-    } else {
-        return Ok(topic);
-    };
-    Err(Invalid::field("topic", why))
+/// Checks a topic as that of a client's PUBLISH, and puts the mountpoint before it.
+pub(super) fn topic(
+    field: &'static str,
+    text: &str,
+    mountpoint: Option<&Mountpoint>,
+    config: &Config,
+) -> Result<TopicName, Invalid> {
+    let topic = TopicName::try_from(text).map_err(|why| Invalid::field(field, why))?;
+    limits::check_topic(field, &topic, config)?;
+    if config.mqtt.refuses_topic(&topic) {
+        return Err(Invalid::field(
+            field,
+            "topics that begin with `$` are reserved: see `mqtt.dollar_topics`",
+        ));
+    }
+    let whole = mountpoint.map_or(Ok(topic.clone()), |mountpoint| mountpoint.name(&topic));
+    whole.map_err(|why| Invalid::field(field, why))
 }
 
 fn properties(asked: &Publish) -> Result<Properties, Invalid> {
@@ -118,47 +145,6 @@ fn properties(asked: &Publish) -> Result<Properties, Invalid> {
         all.push(Property::user(name?, value?));
     }
     Ok(all)
-}
-
-/// Applies the limits to the smallest PUBLISH with which a client could send this message.
-fn check_size(message: &Message, expiry_s: Option<u32>, config: &Config) -> Result<(), Invalid> {
-    let parts = PublishParts {
-        dup: false,
-        qos: message.qos,
-        retain: message.retain,
-        topic: message.topic.as_str(),
-        packet_id: None,
-        properties: &message.properties,
-        subscription_ids: &[],
-        topic_alias: None,
-        message_expiry_s: expiry_s,
-        payload: &message.payload,
-    };
-    let version = match message.properties.is_empty() && expiry_s.is_none() {
-        true => Version::V4,
-        false => Version::V5,
-    };
-    let check = |what, bytes: usize, key, max: usize| match bytes > max {
-        true => Err(Invalid::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the {what} has {bytes} bytes, and `{key}` allows {max}"),
-        )),
-        false => Ok(()),
-    };
-    let (bytes, max) = (
-        codec::publish_len(&parts, version),
-        config.mqtt.max_packet_size,
-    );
-    check("packet", bytes, "mqtt.max_packet_size", max.as_usize())?;
-    match config.retained.max_payload.filter(|_| message.retain) {
-        Some(max) => check(
-            "payload",
-            message.payload.len(),
-            "retained.max_payload",
-            max.as_usize(),
-        ),
-        None => Ok(()),
-    }
 }
 
 fn decoded(name: &str, encoded: &str) -> Result<Bytes, Invalid> {

@@ -74,11 +74,13 @@ pub(crate) async fn readyz(State(context): State<Context>) -> Response {
 pub(crate) async fn metrics(State(context): State<Context>) -> Response {
     gauges::record(&context.shared);
     gauges::backlogs(&context);
+    metrics::gauge!("flotte_requests_waiting").set(context.inbox.waiting() as f64);
     let lags = gauges::share_queues(&context.shared);
     let led = context.shared.cluster().led_sessions();
     let mut text = flotte_core::metrics::render(&context.recorder, &led);
     lags.render(&mut text);
     super::sinks::metrics::render(&context, &mut text);
+    super::messages::topic_counts::render(&context.shared, &mut text);
     (
         [(
             header::CONTENT_TYPE,

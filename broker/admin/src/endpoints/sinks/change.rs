@@ -1,5 +1,6 @@
 //! Creates, changes and removes sinks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -26,7 +27,7 @@ use crate::endpoints::preconditions::{Expected, failed, has_tags, tag};
 use crate::problem::{ErrorKind, problem};
 use crate::server::audit::Summary;
 
-const TARGETS: [&str; 3] = ["http", "postgres", "kafka"];
+const TARGETS: [&str; 4] = ["http", "postgres", "kafka", "publish"];
 /// A request may have the fields of an answer, so that an answer can be edited and sent back.
 const IGNORED: [&str; 5] = ["state", "error", "queue", "delivered", "dead"];
 /// A change is merged again if another one came between.
@@ -136,7 +137,7 @@ fn name_of(asked: &Map<String, Value>) -> Result<&str, &'static str> {
 
 /// The sink after a request, if the cluster can take it.
 async fn checked(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     known: Option<&Sink>,
     asked: &Map<String, Value>,
 ) -> Result<(Sink, Plan), Response> {
@@ -162,7 +163,7 @@ async fn checked(
 
 /// Lays a request over the known settings, and checks the result.
 async fn merge(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     known: Option<&Sink>,
     asked: &Map<String, Value>,
 ) -> Result<(Sink, Plan), String> {
@@ -171,7 +172,8 @@ async fn merge(
         .iter()
         .any(|kind| asked.get(*kind).is_some_and(|target| !target.is_null()));
     if has_target {
-        (settings.http, settings.postgres, settings.kafka) = (None, None, None);
+        (settings.http, settings.postgres) = (None, None);
+        (settings.kafka, settings.publish) = (None, None);
     }
     let mut merged = json!(settings);
     for (field, value) in asked
@@ -216,6 +218,7 @@ async fn merge(
         qos0,
         lanes,
         paused,
+        republishes: plan.settings.publish.is_some(),
         settings: stored_form(&plan.settings, level),
     })?;
     if has_target {

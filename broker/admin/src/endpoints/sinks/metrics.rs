@@ -34,6 +34,7 @@ pub(crate) fn render(context: &Context, text: &mut String) {
             (
                 super::state::error_of(context, &sink).is_none(),
                 sink.record.paused,
+                context.sink_skips.of(&sink),
             ),
         ));
     }
@@ -42,14 +43,21 @@ pub(crate) fn render(context: &Context, text: &mut String) {
         "flotte_sink_up",
         "0 while this node cannot deliver a lane of the sink",
         &states,
-        |(is_up, _)| f64::from(*is_up),
+        |(is_up, ..)| f64::from(*is_up),
     );
     family(
         text,
         "flotte_sink_paused",
         "1 while the sink is paused",
         &states,
-        |(_, is_paused)| f64::from(*is_paused),
+        |(_, is_paused, _)| f64::from(*is_paused),
+    );
+    family(
+        text,
+        "flotte_sink_skipped_total",
+        "Messages that needed no output, such as those for which the condition was false",
+        &states,
+        |(.., skipped)| *skipped as f64,
     );
     render_lanes(text, &lanes, &dead);
 }

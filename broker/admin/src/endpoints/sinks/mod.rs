@@ -3,6 +3,8 @@
 pub(crate) mod change;
 pub(crate) mod dead;
 pub(crate) mod metrics;
+pub(crate) mod outlet;
+pub(crate) mod render;
 pub(crate) mod stand_in;
 pub(crate) mod state;
 pub(crate) mod why;
@@ -18,7 +20,7 @@ use flotte_api::page::{Page, PageQuery};
 use flotte_api::sinks::{self as api, SinkSettings, SinkTest};
 use flotte_cluster::sinks::{SINKS_MAX, Sink};
 use flotte_core::state::Shared;
-use flotte_sink::{Plan, Secrets, settings_of};
+use flotte_sink::{Plan, settings_of};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -124,6 +126,6 @@ fn find(shared: &Shared, name: &str) -> Result<Arc<Sink>, Response> {
         .ok_or_else(|| unknown(Object::Sink, name))
 }
 
-fn plan_of(shared: &Shared, settings: SinkSettings) -> Result<Plan, String> {
-    Plan::new(settings, Secrets(shared.config.sinks.secrets_dir.clone()))
+fn plan_of(shared: &Arc<Shared>, settings: SinkSettings) -> Result<Plan, String> {
+    Plan::new(settings, outlet::surroundings(shared))
 }

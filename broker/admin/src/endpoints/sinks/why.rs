@@ -28,6 +28,19 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
             "No filter in `topics` of the sink matches.".into(),
         ),
     };
+    let subscription = match &now.settings.when {
+        Some(when) if filter.is_some() => {
+            let (verdict, text) = subscription;
+            let when = when.replace('`', "'");
+            (
+                verdict,
+                format!(
+                    "{text} The sink skips a message unless `{when}` is true: try `flotte ctl sinks render`."
+                ),
+            )
+        }
+        _ => subscription,
+    };
     let is_routed = !is_local(topic.as_str());
     let node = match is_routed {
         true => (Verdict::Ok, "Every node routes to every sink.".into()),

@@ -230,7 +230,7 @@ impl Plan {
                 .any(|(_, value)| value.is_object())
             {
                 return Ok(Err(format!(
-                    "the sink {:?} needs an object `http`, `postgres` or `kafka`",
+                    "the sink {:?} needs an object `http`, `postgres`, `kafka` or `publish`",
                     change.name
                 )));
             }
@@ -315,6 +315,10 @@ impl Change {
         );
         if self.before.is_none() && self.kind == Kind::User && body["disabled"] == false {
             body["disabled"] = Value::Null;
+        }
+        // A sink without a condition has no such field.
+        if matches!(self.field("when"), [Value::String(_), Value::Null]) {
+            body["when"] = Value::Null;
         }
         body["name"] = self.name.as_str().into();
         body

@@ -65,6 +65,7 @@ impl Failure for CtlError {
     fn exit(&self) -> Exit {
         match self {
             Self::Unreachable { .. } | Self::Unexpected { .. } => Exit::Unreachable,
+            Self::Rejected(why) if why.is_of_silent_device() => Exit::TimedOut,
             Self::Refused(_) | Self::Rejected(_) | Self::Unknown(_) | Self::Negative(_) => {
                 Exit::Refused
             }

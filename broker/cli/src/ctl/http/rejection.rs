@@ -42,6 +42,11 @@ impl Rejection {
         self.document["status"] == 400 || self.document["kind"] == json!(ErrorKind::LanesAreFixed)
     }
 
+    /// Whether a request to a device has timed out.
+    pub(crate) fn is_of_silent_device(&self) -> bool {
+        self.document["kind"] == json!(ErrorKind::DeviceSilent)
+    }
+
     /// The response that a node would give to a request that is too large to send.
     pub(crate) fn too_large(detail: &str) -> Self {
         Self {
@@ -82,5 +87,6 @@ fn document(status: StatusCode, detail: &str) -> Value {
         title: status.canonical_reason().unwrap_or("Failed").into(),
         status: status.as_u16(),
         detail: Some(detail.into()),
+        published: None,
     })
 }

@@ -95,7 +95,7 @@ fn will_to(
         Denied::Limit(limit) => Rejected(Code::NotSupported, limit.why().into()),
     })?;
     match access::check_will(shared, subject, &topic, &asked) {
-        Ok(()) => Ok(will::with_author(shared, will, &topic, subject)),
+        Ok(()) => Ok(will::of_sender(shared, will, &topic, subject)),
         Err(_) => Err(Rejected(
             Code::NotSupported,
             why_will_is_denied(shared, subject, &topic, &asked),

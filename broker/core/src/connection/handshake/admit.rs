@@ -102,7 +102,7 @@ impl Arrival {
         if assigned && !connect.clean_start {
             is_on_trial = self.check_shortage(&connect, &client).await?;
         }
-        if shared.bridges.own(&client) || LaneId::fits(client.as_bytes()) {
+        if shared.is_own_client(&client) || LaneId::fits(client.as_bytes()) {
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         }
         let mut subject = Subject::new(identity.username, client.clone(), ip);
@@ -120,7 +120,7 @@ impl Arrival {
             renewed_hash: identity.renewed_hash,
             keep_alive_s: self.keep_alive_s(&connect),
             expiry_s: self.expiry_s(&connect),
-            will: will.map(|(topic, will)| will::with_author(shared, will, &topic, &subject)),
+            will: will.map(|(topic, will)| will::of_sender(shared, will, &topic, &subject)),
             topic_ids: Vec::new(),
             subject,
             connect,

@@ -1,4 +1,4 @@
-//! Admits the connections of this node's own bridges. The configuration has decided what they may do, so logins, rules, bans and
+//! Admits the connections of this node's own clients: its bridges and its inbox. The node has decided what they may do, so logins, rules, bans and
 //! the limits of listeners do not apply.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use flotte_mqtt::reason::ReasonCode;
 use super::admit::{Admitted, Denied};
 use super::arrival::Arrival;
 
-/// What distinguishes the connection of a bridge.
+/// What distinguishes the connection of one of the node's own clients.
 #[derive(Debug)]
 pub struct Bridging {
     /// If set, the connection displaces none that was opened since.

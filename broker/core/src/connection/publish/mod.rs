@@ -28,6 +28,7 @@ pub(super) use self::routing::flush_groups;
 use super::events::{DOLLAR_TOPIC, NOT_TEXT};
 use super::requests::Responder;
 use super::{Client, Connection, End, access};
+use crate::direct::sender;
 use crate::metrics::Count;
 use crate::router::{DiskVerdict, Outgoing, count_abandoned};
 use crate::session::{Wake, ack_packet, now_ms};
@@ -370,11 +371,16 @@ impl Connection {
             let (cluster, client) = (self.worker.shared.cluster(), self.session.client.as_bytes());
             drop(cluster.order().order_topic(&topic, client, self.epoch));
         }
+        let mut properties = without_expiry(&publish);
+        if self.worker.shared.config.mqtt.sender_properties {
+            let user = self.session.client_info().and_then(|info| info.username);
+            sender::append(&mut properties, &self.session.client, user.as_deref());
+        }
         Outgoing {
             content: Message {
                 is_ordered: order != TopicOrder::Plain,
                 topic,
-                properties: without_expiry(&publish),
+                properties,
                 payload: publish.payload,
                 qos: publish.qos,
                 retain: publish.retain,

@@ -1,6 +1,7 @@
 //! Workers: one thread with a current-thread runtime for each core. A connection never moves to another worker.
 
 use std::future::poll_fn;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::rc::Rc;
@@ -9,15 +10,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use flotte_config::listener;
+use flotte_transport::{self as transport, Socket};
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug_span};
 
 use super::ticker::Ticker;
-use super::{Accepted, Worker};
+use super::{Accepted, Bridging, Worker};
 use crate::connection::handshake;
-use crate::state::Shared;
+use crate::state::{ListenerInfo, Shared};
 
 /// Accepted sockets that wait for a worker.
 const QUEUE: usize = 1_024;
@@ -79,6 +82,29 @@ impl Workers {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.queues.len();
         // Sending fails only when the node shuts down.
         let _ = self.queues[turn].send(accepted).await;
+    }
+
+    /// Opens a connection inside the process for one of the node's own clients. Returns the client's end.
+    pub async fn connect_own(&self, bridging: Bridging) -> Socket {
+        let (ours, theirs) = transport::Pipe::pair();
+        // It has the default settings, and is bound nowhere.
+        let listener = ListenerInfo {
+            config: listener::Config::default(),
+            address: listener::DEFAULT_BIND,
+            connections: Default::default(),
+            arrivals: Default::default(),
+            layering: Default::default(),
+        };
+        let accepted = Accepted {
+            stream: transport::Accepted::Pipe(theirs),
+            peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+            listener: Arc::new(listener),
+            counted: None,
+            rejection: None,
+            bridging: Some(Box::new(bridging)),
+        };
+        self.hand_over(accepted).await;
+        Socket::new(transport::Stream::Pipe(ours), None, None)
     }
 
     /// Waits until all threads have ended.

@@ -188,7 +188,8 @@ impl Assigned {
         let stored = copy.message.as_ref().ok_or(Fate::Handed)?;
         // A disk error stops the node.
         let message = stored.message(|end| expires_at_ms(member.left_ms(self.lane, end)));
-        let message = message.map_err(|_| Fate::Returned)?.ok_or(Fate::Invalid)?;
+        let mut message = message.map_err(|_| Fate::Returned)?.ok_or(Fate::Invalid)?;
+        crate::router::deadline::apply(router.cluster(), &mut message);
         let mut qos = QoS::try_from(copy.qos).unwrap_or(QoS::AtMostOnce);
         // The queue only offers QoS 2 to a durable member. The client gets the message from its session.
         let is_offer = session.is_durable() && qos == QoS::ExactlyOnce;

@@ -2,7 +2,7 @@
 
 use http::uri::PathAndQuery;
 
-use crate::template::{Escape, Template, Variables};
+use crate::template::{Dialect, Escape, Template, Variables};
 
 const FIELD: &str = "http.url";
 
@@ -26,8 +26,9 @@ impl PathTemplate {
             .split_once('?')
             .map_or((rest, None), |(path, query)| (path, Some(query)));
         let template = Self {
-            path: Template::new(FIELD, path, Escape::Path)?,
-            query: (query.map(|text| Template::new(FIELD, text, Escape::Query))).transpose()?,
+            path: Template::new(FIELD, path, Escape::Path, Dialect::Lenient)?,
+            query: (query.map(|text| Template::new(FIELD, text, Escape::Query, Dialect::Lenient)))
+                .transpose()?,
         };
         Ok((&url[..=end], template))
     }
@@ -63,7 +64,7 @@ mod tests {
         };
         let (start, template) = PathTemplate::split(url)?;
         assert_eq!(start, "http://h:1/");
-        template.render(&Variables::new(&record, b"")?)
+        template.render(&Variables::new(record, Default::default()))
     }
 
     #[test]

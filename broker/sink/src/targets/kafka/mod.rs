@@ -27,7 +27,7 @@ use crate::batch::Item;
 use crate::course::Answer;
 use crate::pool::Sharing;
 use crate::secrets::{Secrets, Verify};
-use crate::template::{Escape, Template, Variables, is_template};
+use crate::template::{Dialect, Escape, Template, Variables, is_template};
 
 const MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 const TOPIC_BYTES_MAX: usize = 249;
@@ -61,13 +61,20 @@ impl Kafka {
             return Err("`kafka.brokers`: use a list of HOST:PORT".into());
         }
         let topic_template = is_template(&settings.topic)
-            .then(|| Template::new("kafka.topic", &settings.topic, Escape::Name))
+            .then(|| {
+                Template::new(
+                    "kafka.topic",
+                    &settings.topic,
+                    Escape::Name,
+                    Dialect::Lenient,
+                )
+            })
             .transpose()?;
         if topic_template.is_none() {
             check_topic(&settings.topic).map_err(|why| format!("`kafka.topic`: {why}"))?;
         }
         let key_template = (settings.key.as_deref())
-            .map(|text| Template::new("kafka.key", text, Escape::Name))
+            .map(|text| Template::new("kafka.key", text, Escape::Name, Dialect::Lenient))
             .transpose()?;
         settings.sasl.as_ref().map(mechanism_of).transpose()?;
         Ok(Self {
@@ -190,7 +197,7 @@ impl Target for Kafka {
     }
 
     fn is_new(&self) -> bool {
-        self.settings.compression.is_some()
+        self.settings.compression.is_some() || self.settings.template.is_some()
     }
 
     fn sharing(&self) -> Sharing {

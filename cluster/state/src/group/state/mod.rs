@@ -126,6 +126,8 @@ pub struct GroupState {
     pub(super) ledger: Ledger,
     pub(super) time_ms: u64,
     pub(super) index: u64,
+    /// The term of the entry that is being applied. Snapshots do not hold it.
+    pub(super) term: u64,
 }
 
 impl GroupState {
@@ -226,7 +228,7 @@ impl GroupState {
             Command::OutboxDone(done) => self.outbox.remove(done.key),
             Command::BeginPresence(begin) => self.begin_presence(begin, effects),
             Command::PresenceDone(done) => self.presence.remove_below(done.floor),
-            Command::AdvanceLane(advance) => self.advance_lane(&advance, effects),
+            Command::AdvanceLane(advance) => return encoded(&self.advance_lane(&advance, effects)),
             Command::End(end) => self.end_due(&end.client, end.epoch, effects),
             Command::TakeOutbox(take) => {
                 return self.take_outbox(take, budget).encode_to_vec().into();

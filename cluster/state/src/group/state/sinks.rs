@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use flotte_cluster_sink_catalog::{LaneId, PREFIX};
-use flotte_proto::{AdvanceLane, BackupSession, EnqueueReply, Publication, Purge, SinkCopies};
+use flotte_cluster_types::level::FeatureLevel;
+use flotte_proto::{
+    AdvanceLane, AdvanceLaneReply, BackupSession, EnqueueReply, Publication, Purge, SinkCopies,
+};
 use smallvec::SmallVec;
 
 use super::{Effects, GroupState, NEVER_S};
@@ -70,8 +73,15 @@ impl GroupState {
         reply.unmatched = false;
     }
 
-    pub(super) fn advance_lane(&mut self, command: &AdvanceLane, effects: &mut Effects) {
-        if !self.is_loading()
+    pub(super) fn advance_lane(
+        &mut self,
+        command: &AdvanceLane,
+        effects: &mut Effects,
+    ) -> AdvanceLaneReply {
+        let has_term = command.term != 0 && self.sessions.level >= FeatureLevel::REPUBLISHING;
+        let is_late = has_term && command.term != self.term;
+        if !is_late
+            && !self.is_loading()
             && let Some(number) = self.open_sink_lane(&command.lane)
         {
             let lane = Bytes::copy_from_slice(&command.lane);
@@ -79,6 +89,7 @@ impl GroupState {
                 self.sessions.advance_lane(number, command);
             effects.updates.push((*command.lane).into());
         }
+        AdvanceLaneReply { is_late }
     }
 
     fn open_sink_lane(&mut self, lane: &Bytes) -> Option<SessionNo> {
