@@ -64,6 +64,25 @@ fn a_repeated_will_gives_one_copy_to_a_lane_and_to_a_subscriber() {
 }
 
 #[test]
+fn a_pump_of_an_earlier_term_settles_nothing() {
+    let mut rig = Rig::default();
+    rig.enqueue(for_lane(0));
+    advance(&mut rig, &[], 1);
+    let first = rig.state.sink_lane(LANE.as_bytes(), 0).first;
+    rig.state.term = 5;
+    for (term, left) in [(4, 1), (5, 0)] {
+        let mut command = AdvanceLane {
+            lane: LANE.into(),
+            term,
+            ..AdvanceLane::default()
+        };
+        SettledRun::append(&mut command.settled, first, Fate::Delivered);
+        rig.run(A, Command::AdvanceLane(command));
+        assert_eq!(rig.depth(LANE), Some(left));
+    }
+}
+
+#[test]
 fn a_shortage_spares_a_lane_like_a_connected_client() {
     let mut rig = Rig::default();
     advance(&mut rig, &[], 0);
