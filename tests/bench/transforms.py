@@ -23,7 +23,8 @@ GREEDY = "{% for _ in range(999) %}{% for _ in range(999) %}{% endfor %}{% endfo
 
 
 def api(member, path, body=None):
-    request = urllib.request.Request(f"http://{member.admin}/api/v1/{path}", body and json.dumps(body).encode(), {"Content-Type": "application/json"})
+    data = body and json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{member.admin}/api/v1/{path}", data, {"Content-Type": "application/json"})
     return json.load(urllib.request.urlopen(request, timeout=30))
 
 
@@ -34,7 +35,8 @@ def add_sink(member, **fields):
 def output_rate(bench):
     """A subscriber at another node takes all outputs at QoS 0, and only counts their bytes."""
     with three(bench.broker) as members:
-        add_sink(members[0], publish={"topic": "out/{{ levels[1] }}", "format": "json", "payload": '{"v": {{ payload }}, "at": {{ timestamp }}}'})
+        payload = '{"v": {{ payload }}, "at": {{ timestamp }}}'
+        add_sink(members[0], publish={"topic": "out/{{ levels[1] }}", "format": "json", "payload": payload})
         reader = sinks.connect(members[1], "reader", False)
         reader.socket.sendall(packet(0x82, b"\0\1" + text("out/#") + b"\0"))
         reader.receive()
@@ -76,7 +78,8 @@ def beside_greedy_template(bench):
         for number in range(DEVICES):
             sinks.connect(busy[0], f"device-{number}", False).publish_all([("fleet/a", b"1")] * 1_000)
         sides = [Side(members, [members[1]], [members[0]]) for members in (busy, calm)]
-        own, other = (report["steps"]["deliver"]["latency_us"]["p50"] for report in bench.load(f"pairs -q 1 --rate 2000 -d {bench.seconds}", *sides))
+        reports = bench.load(f"pairs -q 1 --rate 2000 -d {bench.seconds}", *sides)
+    own, other = (report["steps"]["deliver"]["latency_us"]["p50"] for report in reports)
     return Figure("  median of others beside a slow template", "ms", own / 1000, 5, own=own, other=other)
 
 

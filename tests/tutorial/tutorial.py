@@ -141,7 +141,7 @@ def matches(shown: str, output: str) -> bool:
     lines = (
         r"(?:.*\n)*" if line == "..." else ".*".join(map(re.escape, line.split("..."))) + "\n" for line in shown.splitlines()
     )
-    return re.fullmatch("".join(lines), output) is not None
+    return re.fullmatch("".join(lines), output.removesuffix("\n") + "\n" if output else "") is not None
 
 
 def commands(page: str, folder: Path) -> Iterator[tuple[str, str]]:

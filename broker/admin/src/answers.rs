@@ -89,6 +89,7 @@ async fn answer_query(context: Context, query: AdminQuery) -> Option<Bytes> {
         crate::endpoints::sinks::CheckFiles,
         crate::endpoints::sinks::dead::FindDead,
         crate::endpoints::sinks::dead::Skip,
+        crate::endpoints::sinks::outlet::HoldsBack,
         crate::endpoints::sinks::stand_in::StandIn,
         crate::endpoints::sinks::state::FindLanes,
         crate::endpoints::sinks::state::QueueReport,

@@ -8,6 +8,7 @@ use crate::retained::MessageProperties;
 use crate::sinks::at_least_once;
 
 pub const TIMEOUT_MS_MAX: u32 = 300_000;
+pub const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// A command for a device, and how to find its answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

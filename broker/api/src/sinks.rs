@@ -21,7 +21,8 @@ pub struct SinkSettings {
     pub paused: bool,
     /// Whether the sink takes QoS 0 messages too.
     pub qos0: bool,
-    /// The number of queues, from 1 to 64. Each has one batch in flight. It cannot be changed.
+    /// The number of queues, from 1 to 64. Each has one batch in flight. It cannot be changed. The default is 8, or 1 for a sink
+    /// that retains its outputs.
     pub lanes: u32,
     /// From 1 to 5,000.
     pub batch_max_messages: u32,

@@ -57,7 +57,7 @@ enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "another request waits on this response topic, and one of the two has `\"match\": \"any\"`: give each its own topic"
+        "another request waits on this response topic, and the same message could answer it: give each its own id or topic"
     )]
     InUse,
     #[error(
@@ -72,6 +72,7 @@ pub struct Expectation {
     topic: Arc<str>,
     number: u64,
     is_subscribed: bool,
+    strays_before: u64,
     events: mpsc::Receiver<Event>,
 }
 
@@ -109,11 +110,7 @@ impl Inbox {
     }
 
     /// Subscribes to a topic name for one request.
-    pub fn expect(
-        self: &Arc<Self>,
-        topic: &str,
-        matcher: &Matcher,
-    ) -> Result<Expectation, Refusal> {
+    pub fn expect(self: &Arc<Self>, topic: &str, matcher: Matcher) -> Result<Expectation, Refusal> {
         let (topic, (sender, events)) = (Arc::from(topic), mpsc::channel(2));
         let mut state = self.state.lock();
         if state.is_closed {
@@ -134,6 +131,7 @@ impl Inbox {
             topic,
             number,
             is_subscribed,
+            strays_before: 0,
             events,
         })
     }
@@ -242,9 +240,16 @@ impl Expectation {
     }
 
     /// Call it just before the command goes. No earlier message is an answer.
-    pub fn begin(&self, matcher: Matcher) {
+    pub fn begin(&mut self) {
         let table = &mut self.inbox.state.lock().table;
-        table.handle_command(&self.topic, self.number, matcher);
+        table.handle_command(&self.topic, self.number);
+        self.strays_before = table.strays(&self.topic);
+    }
+
+    /// The number of messages on the topic since [`Expectation::begin`] that have answered no request.
+    pub fn strays(&self) -> u64 {
+        let strays = self.inbox.state.lock().table.strays(&self.topic);
+        strays.saturating_sub(self.strays_before)
     }
 
     /// Waits for the answer, after [`Expectation::begin`].

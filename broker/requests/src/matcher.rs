@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 
 use bytes::Bytes;
 use flotte_mqtt::packet::Publish;
-use flotte_text::json::without_padding;
+use flotte_text::json::repaired;
 use serde_json::Value;
 
 /// What distinguishes an answer from the other messages of its topic.
@@ -25,11 +25,16 @@ pub(crate) struct Candidate<'a> {
 impl Matcher {
     /// Fails if the command has no value at the pointer.
     pub fn of_pointer(pointer: &str, command: &[u8]) -> Result<Self, String> {
-        let json = serde_json::from_slice::<Value>(without_padding(command));
+        let json = serde_json::from_slice::<Value>(&repaired(command));
         let json = json.map_err(|why| format!("a pointer needs a payload in JSON: {why}"))?;
         let value = json.pointer(pointer).filter(|value| !value.is_null());
         let value = value.ok_or("the payload has no value at this pointer")?;
         Ok(Self::Pointer(pointer.into(), value.clone()))
+    }
+
+    /// Tells whether one message could answer both requests.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+        self == other || *self == Self::Any || *other == Self::Any
     }
 
     pub(crate) fn accepts(&self, candidate: &Candidate<'_>) -> bool {
@@ -53,7 +58,7 @@ impl<'a> Candidate<'a> {
     }
 
     fn json(&self) -> Option<&Value> {
-        let parse = || serde_json::from_slice(without_padding(&self.message.payload)).ok();
+        let parse = || serde_json::from_slice(&repaired(&self.message.payload)).ok();
         self.json.get_or_init(parse).as_ref()
     }
 }

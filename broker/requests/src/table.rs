@@ -40,7 +40,7 @@ pub(crate) enum Change {
     Unsubscribe(Vec<Arc<str>>),
 }
 
-/// The first message would answer one of two requests by chance.
+/// A request could get the answer to another one.
 #[derive(Debug)]
 pub(crate) struct InUse;
 
@@ -49,14 +49,16 @@ struct Topic<W> {
     waiters: Vec<Waiter<W>>,
     is_subscribed: bool,
     idle_since: Option<Instant>,
+    /// The number of messages that have answered no request.
+    strays: u64,
 }
 
 #[derive(Debug)]
 struct Waiter<W> {
     number: u64,
-    /// `None` until its command is about to go. No earlier message can be the answer.
-    matcher: Option<Matcher>,
-    is_alone: bool,
+    matcher: Matcher,
+    /// No message from before the command can be its answer.
+    is_sent: bool,
     handle: W,
 }
 
@@ -76,12 +78,17 @@ impl<W: Clone> Table<W> {
         self.topics.is_empty()
     }
 
-    /// Adds a request. One with [`Matcher::Any`] needs the topic alone. Returns whether the topic is subscribed already.
+    /// The number of messages on a topic that have answered no request.
+    pub fn strays(&self, name: &str) -> u64 {
+        self.topics.get(name).map_or(0, |topic| topic.strays)
+    }
+
+    /// Adds a request. Returns whether the topic is subscribed already.
     pub fn handle_request(
         &mut self,
         name: &Arc<str>,
         number: u64,
-        matcher: &Matcher,
+        matcher: Matcher,
         handle: W,
     ) -> Result<bool, InUse> {
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| {
@@ -90,13 +97,13 @@ impl<W: Clone> Table<W> {
                 waiters: Vec::new(),
                 is_subscribed: false,
                 idle_since: None,
+                strays: 0,
             }
         });
-        let is_alone = *matcher == Matcher::Any;
         if topic
             .waiters
-            .first()
-            .is_some_and(|other| is_alone || other.is_alone)
+            .iter()
+            .any(|other| other.matcher.conflicts_with(&matcher))
         {
             return Err(InUse);
         }
@@ -105,19 +112,19 @@ impl<W: Clone> Table<W> {
         }
         topic.waiters.push(Waiter {
             number,
-            matcher: None,
-            is_alone,
+            matcher,
+            is_sent: false,
             handle,
         });
         Ok(topic.is_subscribed)
     }
 
     /// The command of a request is about to go.
-    pub fn handle_command(&mut self, name: &str, number: u64, matcher: Matcher) {
+    pub fn handle_command(&mut self, name: &str, number: u64) {
         let waiters = self.topics.get_mut(name).into_iter();
         let mut waiters = waiters.flat_map(|topic| topic.waiters.iter_mut().rev());
         if let Some(waiter) = waiters.find(|one| one.number == number) {
-            waiter.matcher = Some(matcher);
+            waiter.is_sent = true;
         }
     }
 
@@ -129,9 +136,13 @@ impl<W: Clone> Table<W> {
     /// Removes and returns the requests that a message answers.
     pub fn handle_message(&mut self, message: &Publish, now: Instant) -> Vec<W> {
         let candidate = Candidate::new(message);
-        self.remove_where(&message.topic, now, |one| {
-            (one.matcher.as_ref()).is_some_and(|matcher| matcher.accepts(&candidate))
-        })
+        let answered = self.remove_where(&message.topic, now, |one| {
+            one.is_sent && one.matcher.accepts(&candidate)
+        });
+        if let Some(topic) = self.topics.get_mut(message.topic.as_str()) {
+            topic.strays += u64::from(answered.is_empty());
+        }
+        answered
     }
 
     /// Takes the SUBACK or UNSUBACK, with whether each filter is granted. Returns the requests that may send their commands now. Those
@@ -257,7 +268,7 @@ mod tests {
             let name = Arc::<str>::from(name);
             let is_ready = self
                 .table
-                .handle_request(&name, number, &matcher_of(number), number);
+                .handle_request(&name, number, matcher_of(number), number);
             self.requests.insert(number, (name, false));
             if is_ready.expect("pointers share a topic") {
                 self.send(number);
@@ -267,7 +278,7 @@ mod tests {
         fn send(&mut self, number: u64) {
             let (name, is_sent) = self.requests.get_mut(&number).expect("it waits");
             assert!(self.subscribed.contains(name), "its answer would be lost");
-            self.table.handle_command(name, number, matcher_of(number));
+            self.table.handle_command(name, number);
             *is_sent = true;
         }
 
@@ -349,10 +360,11 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_any_message_needs_its_topic_alone() {
+    fn requests_that_one_message_could_answer_do_not_share_a_topic() {
         let (mut table, [a, b]) = (Table::default(), ["a", "b"].map(Arc::from));
-        let mut is_taken = |name, matcher| table.handle_request(name, 0, &matcher, ()).is_ok();
+        let mut is_taken = |name, matcher| table.handle_request(name, 0, matcher, ()).is_ok();
         assert!(is_taken(&a, Matcher::Any) && is_taken(&b, matcher_of(1)));
         assert!(!is_taken(&a, matcher_of(2)) && !is_taken(&b, Matcher::Any));
+        assert!(!is_taken(&b, matcher_of(1)) && is_taken(&b, matcher_of(2)));
     }
 }

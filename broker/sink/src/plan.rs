@@ -1,6 +1,7 @@
 //! The settings of a sink, checked and ready for use.
 
 use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -211,6 +212,12 @@ impl Plan {
 
     /// Gives an item its bytes and its address, or its outputs. An error makes it a dead letter.
     pub(crate) fn encode(&self, item: &mut Item) -> Result<Encoded, String> {
+        // Templates run on the data of clients. A panic there would repeat for ever, and block the lane.
+        let encoded = catch_unwind(AssertUnwindSafe(|| self.try_encode(item)));
+        encoded.unwrap_or_else(|_| Err("an internal error has hit this record: see the log".into()))
+    }
+
+    fn try_encode(&self, item: &mut Item) -> Result<Encoded, String> {
         let stamped = &item.stamped;
         let is_plain = self.when.is_none() && self.remote().is_some_and(Remote::is_plain);
         if is_plain && self.is_raw() {

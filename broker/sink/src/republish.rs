@@ -29,6 +29,9 @@ pub trait Outlet: Send + Sync {
     /// Publishes messages in their order, and waits until all subscribers have them in their queues. The outcomes end with the first
     /// [`Unpublished::ForNow`].
     fn publish(&self, outputs: Vec<Output>) -> BoxFuture<'_, Vec<Result<(), Unpublished>>>;
+
+    /// Tells whether the outputs of a sink are filling the queue of a connected subscriber, at any node.
+    fn is_too_fast<'a>(&'a self, sink: &'a str) -> BoxFuture<'a, bool>;
 }
 
 /// A message that a lane publishes.
@@ -133,11 +136,15 @@ impl Republisher {
         id: &str,
         variables: &Variables,
     ) -> Result<Option<Message>, String> {
-        let rendered = self.payload.as_ref().map(|one| one.render(variables));
-        let payload = match rendered.transpose()? {
-            Some(text) if text.is_empty() => return Ok(None),
-            Some(text) => text.into(),
+        // An empty retained message deletes the former one. To skip it would leave that for ever.
+        let is_retained = self.retains(original.retain);
+        let is_deletion = is_retained && original.retain && original.payload.is_empty();
+        let payload = match self.payload.as_ref().filter(|_| !is_deletion) {
             None => original.payload.clone(),
+            Some(template) => match template.render_any(variables)? {
+                Some(text) if is_retained || !text.is_empty() => text.into(),
+                _ => return Ok(None),
+            },
         };
         let topic = TopicName::try_from(self.topic.render(variables)?.as_str());
         let topic = topic.map_err(|why| format!("`publish.topic` gives no valid topic: {why}"))?;
@@ -162,16 +169,20 @@ impl Republisher {
         Ok(all)
     }
 
+    fn retains(&self, was_retained: bool) -> bool {
+        match self.retain {
+            Retaining::Fixed(retain) => retain,
+            Retaining::Following(_) => was_retained,
+        }
+    }
+
     fn message(&self, topic: TopicName, was_retained: bool) -> Message {
         Message {
             topic,
             payload: Bytes::new(),
             properties: Properties::new(),
             qos: self.qos,
-            retain: match self.retain {
-                Retaining::Fixed(retain) => retain,
-                Retaining::Following(_) => was_retained,
-            },
+            retain: self.retains(was_retained),
             is_ordered: false,
             publisher: ClientId::default(),
             expires_at_ms: None,

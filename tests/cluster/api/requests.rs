@@ -21,7 +21,11 @@ struct Call(BufReader<TcpStream>);
 
 impl Call {
     fn begin(node: &Broker, path: &str, length: usize, body: &str) -> Self {
-        let mut stream = TcpStream::connect(node.admin()).expect("the admin port");
+        let stream = TcpStream::connect(node.admin()).expect("the admin port");
+        Self::over(stream, path, length, body)
+    }
+
+    fn over(mut stream: TcpStream, path: &str, length: usize, body: &str) -> Self {
         stream
             .set_read_timeout(Some(START_LIMIT))
             .expect("a timeout");
@@ -234,6 +238,22 @@ fn waiting_requests_have_a_limit_and_end_with_their_callers_or_the_node() {
     wait_for_waiting(&node, 1);
     assert_eq!(node.sigterm(), Some(0));
     assert_eq!(calls.remove(0).end().0, 503);
+}
+
+#[test]
+fn a_backend_may_open_many_connections_before_it_writes_to_any() {
+    let node = Launch::new("n").start();
+    let open = |_| TcpStream::connect(node.admin()).expect("the admin port");
+    let streams = Vec::from_iter((0..100).map(open));
+    // The node accepts in order, so it has them all after this.
+    assert!(admin::is_ready(node.admin()));
+    let body = r#"{"topic": "a"}"#;
+    let calls = Vec::from_iter(
+        streams
+            .into_iter()
+            .map(|stream| Call::over(stream, "publish", body.len(), body)),
+    );
+    assert!(calls.into_iter().all(|call| call.end().0 == 200));
 }
 
 #[test]

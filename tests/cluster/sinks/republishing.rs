@@ -221,6 +221,53 @@ fn bad_settings_are_refused_with_their_place() {
 }
 
 #[test]
+fn the_newest_output_of_several_clients_stays_retained_and_an_empty_one_deletes_it() {
+    on_shared(async |cluster| {
+        let node = &cluster.nodes[0];
+        let target = json!({ "topic": "OUT/state", "payload": "{{ json }}", "retain": true });
+        let hook = add(node, json!({ "publish": target, "paused": true }));
+        let (input, output) = (hook.topic("a"), format!("{}/state", out(&hook)));
+        let send = async |packet| guest(node).await.publish(packet).await;
+        let says = |payload: &str| publish(&input).qos1(1).payload(payload);
+        for number in 0..20 {
+            send(says(&number.to_string())).await;
+        }
+        hook.change(node, json!({ "paused": false }));
+        assert_eq!(hook.wait(node, "/delivered", 20)["lanes"], 1);
+        assert_eq!(retained(node, &output), "19");
+        for (deletion, delivered) in [(says("\"\""), 22), (says("").retain(), 24)] {
+            send(says("1")).await;
+            send(deletion).await;
+            hook.wait(node, "/delivered", delivered);
+            assert!(retained(node, &output).contains("nothing is retained"));
+        }
+    });
+}
+
+#[test]
+fn a_backlog_waits_for_a_connected_subscriber() {
+    const COUNT: u64 = 3_000;
+    let node = Launch::new("n")
+        .env("FLOTTE_SESSION__QUEUE_MAX_MESSAGES", 1_000)
+        .start();
+    let hook = add(
+        &node,
+        json!({ "publish": { "topic": "OUT/a" }, "paused": true, "batch_max_messages": 100 }),
+    );
+    block_on(async {
+        let window = props().u16(prop::RECEIVE_MAXIMUM, 1);
+        let mut reader = Client::connect(node.mqtt(), V5, connect("r").props(window)).await;
+        reader.subscribe(format!("{}/a", out(&hook)), 1).await;
+        publish_numbers(&mut guest(&node).await, &hook.topic("a"), 0..COUNT).await;
+        hook.change(&node, json!({ "paused": false }));
+        assert_eq!(
+            numbers(&take(&mut reader, COUNT as usize).await),
+            Vec::from_iter(0..COUNT)
+        );
+    });
+}
+
+#[test]
 fn a_resent_dead_letter_replaces_only_an_older_retained_output() {
     let node = Launch::new("n")
         .env("FLOTTE_RETAINED__MAX_MESSAGES", 2)

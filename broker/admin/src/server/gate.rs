@@ -47,8 +47,8 @@ enum Denial {
     NotServed(&'static str),
     NoToken,
     Token(Invalid),
-    /// The token with its role, and the role that the request needs.
-    Role(Name, Role, Role),
+    /// The token with its role, and who may send the request.
+    Role(Name, Role, Access),
     Origin(origin_guard::Refusal),
 }
 
@@ -100,13 +100,10 @@ impl Gate {
             Ok(entry) if access.admits(entry.role) => {
                 (entry.name.clone(), origin().and(Ok(entry.role)))
             }
-            Ok(entry) => {
-                let needed = access.role().unwrap_or(Role::Operator);
-                (
-                    entry.name.clone(),
-                    Err(Denial::Role(entry.name.clone(), entry.role, needed)),
-                )
-            }
+            Ok(entry) => (
+                entry.name.clone(),
+                Err(Denial::Role(entry.name.clone(), entry.role, access)),
+            ),
             Err(Invalid::Expired(name)) => {
                 (name.clone(), Err(Denial::Token(Invalid::Expired(name))))
             }
@@ -213,10 +210,14 @@ impl IntoResponse for Denial {
                 invalid,
                 format!("the token `{name}` has expired: create another one with `flotte token new`"),
             ),
-            Denial::Role(name, role, needed) => (
-                (StatusCode::FORBIDDEN, r#"Bearer error="insufficient_scope""#),
-                format!("the token `{name}` has the role {role}, and this request needs the role {needed}"),
-            ),
+            Denial::Role(name, role, access) => {
+                let other = access.role().filter(|needed| *needed != Role::Operator);
+                let other = other.map(|needed| format!(" or {needed}")).unwrap_or_default();
+                (
+                    (StatusCode::FORBIDDEN, r#"Bearer error="insufficient_scope""#),
+                    format!("the token `{name}` has the role {role}, and this request needs the role operator{other}"),
+                )
+            }
         };
         let kind = match status {
             StatusCode::FORBIDDEN => ErrorKind::Forbidden,

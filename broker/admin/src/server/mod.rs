@@ -53,10 +53,14 @@ use slots::{Slot, Slots};
 pub(crate) const CONNECTIONS_MAX: usize = 64;
 /// Timeout from accepting a connection to the end of its first request.
 const FIRST_REQUEST_MAX: Duration = Duration::from_secs(10);
+/// The same for a connection that has found no slot, and waits in the annex.
+const PARKED_MAX: Duration = Duration::from_secs(3);
 /// Timeout from the start of a response to the end of the next request. Monitoring reuses its connection once a minute.
 const NEXT_REQUEST_MAX: Duration = Duration::from_secs(90);
 /// Size limit of a request body. The body is read before any check, so that a rejected caller receives the reason.
 const BODY_KIB_MAX: usize = 64;
+/// Size limit of the headers. A burst may bring many connections that have not shown a token yet.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// A stream of any kind, so that the HTTP server is compiled once.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -135,7 +139,9 @@ async fn run(
         let (routes, state) = (routes.clone(), Arc::clone(state));
         async move { Ok::<_, Infallible>(answer(request.map(Body::new), routes, &state).await) }
     });
-    let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+    let connection = http1::Builder::new()
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
     let connection = connection.with_upgrades();
     tokio::pin!(connection);
     let mut stopping = Box::pin(shutdown.cancelled());
@@ -226,6 +232,8 @@ struct IdleState {
 struct Idle {
     place: Place,
     deadline: Pin<Box<Sleep>>,
+    /// What the end of the deadline counts as.
+    reason: &'static str,
 }
 
 impl IdleState {
@@ -234,7 +242,11 @@ impl IdleState {
             slot,
             idle: Mutex::new(None),
         };
-        state.set_idle(FIRST_REQUEST_MAX);
+        if state.slot.is_in_annex() {
+            state.wait(PARKED_MAX, "room");
+        } else {
+            state.set_idle(FIRST_REQUEST_MAX);
+        }
         Arc::new(state)
     }
 
@@ -243,9 +255,14 @@ impl IdleState {
     }
 
     fn set_idle(&self, max: Duration) {
+        self.wait(max, "silent");
+    }
+
+    fn wait(&self, max: Duration, reason: &'static str) {
         *self.idle.lock() = Some(Idle {
             place: self.slot.queue().enter(),
             deadline: Box::pin(sleep(max)),
+            reason,
         });
     }
 
@@ -260,7 +277,7 @@ impl IdleState {
         }
         let over = idle.deadline.as_mut().poll(cx);
         if over.is_ready() {
-            ended("silent");
+            ended(idle.reason);
         }
         over
     }

@@ -4,31 +4,35 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotte_cluster::descriptors::reserve;
+use flotte_cluster::descriptors::{reserve, share};
 use flotte_cluster::eviction::{EvictionQueue, Places};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// The descriptors that all ports together may take from the node's reserve, without the annex.
-const OF_PORTS: usize = 640;
+use super::CONNECTIONS_MAX;
+
+/// Strangers at the cluster port, and clients that are being refused, may each take this many descriptors from the node's reserve.
+const STRANGERS_MAX: usize = 256;
 /// Requests leave this many places to publishes, or half of all.
 const PUBLISHES_MIN: usize = 128;
 const PUBLISHES_MAX: usize = 1_024;
-/// If the annex is full, a publish waits this long for a place. It holds its slot meanwhile, so further callers wait in the kernel.
-const PLACE_WITHIN: Duration = Duration::from_millis(500);
-/// After such a wait has failed, no publish waits for this long.
-const STUCK_FOR: Duration = Duration::from_secs(10);
+/// If the annex is full, a publish waits for a place until no other has got one for this long. It holds its slot meanwhile.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// A connection that has been idle for less time is evicted only if the annex is full. An event loop opens all its connections before it
+/// writes to any.
+const YOUNG: Duration = Duration::from_secs(1);
 
-/// The places for slow calls, for the port and the socket together.
+/// The places for slow calls, and for a burst of new connections. The port and the socket share them.
 pub(crate) struct Annex {
     /// An idle connection stays here until another needs its place.
     places: Places,
-    /// Together these are as many as the places.
+    /// One permit for each place.
+    calls: Arc<Semaphore>,
     requests: Arc<Semaphore>,
-    publishes: Arc<Semaphore>,
-    stuck_until: Mutex<Instant>,
+    /// When a publish has last got a place.
+    moved_at: Mutex<Instant>,
 }
 
 /// The slots of one port.
@@ -57,27 +61,32 @@ impl Annex {
     /// The node keeps a quarter of its reserve of descriptors for its own files. With few of them, the annex gets an eighth.
     pub fn new(requests_max: usize) -> Arc<Self> {
         let reserve = reserve() as usize;
-        let spare = (reserve / 4 * 3).saturating_sub(OF_PORTS).max(reserve / 8);
+        let of_ports =
+            share(2, CONNECTIONS_MAX) + share(1, CONNECTIONS_MAX) + 2 * share(1, STRANGERS_MAX);
+        let spare = (reserve / 4 * 3).saturating_sub(of_ports).max(reserve / 8);
         let requests = requests_max.min(spare - PUBLISHES_MIN.min(spare / 2));
-        let publishes = PUBLISHES_MAX.min(spare - requests);
+        let count = spare.min(requests + PUBLISHES_MAX);
         Arc::new(Self {
-            places: Places::new(requests + publishes),
+            places: Places::new(count),
+            calls: Arc::new(Semaphore::new(count)),
             requests: Arc::new(Semaphore::new(requests)),
-            publishes: Arc::new(Semaphore::new(publishes)),
-            stuck_until: Mutex::new(Instant::now()),
+            moved_at: Mutex::new(Instant::now()),
         })
     }
 
     async fn admit_publish(&self) -> Option<OwnedSemaphorePermit> {
-        let publishes = Arc::clone(&self.publishes);
-        if Instant::now() < *self.stuck_until.lock() {
-            return publishes.try_acquire_owned().ok();
-        }
-        let waited = timeout(PLACE_WITHIN, publishes.acquire_owned()).await;
-        if waited.is_err() {
-            *self.stuck_until.lock() = Instant::now() + STUCK_FOR;
-        }
-        waited.ok()?.ok()
+        let permit = match Arc::clone(&self.calls).try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => {
+                let left = STUCK_AFTER.checked_sub(self.moved_at.lock().elapsed())?;
+                timeout(left, Arc::clone(&self.calls).acquire_owned())
+                    .await
+                    .ok()?
+                    .ok()?
+            }
+        };
+        *self.moved_at.lock() = Instant::now();
+        Some(permit)
     }
 }
 
@@ -92,9 +101,20 @@ impl Slots {
 
     /// Waits for a slot, and evicts an idle connection if need be.
     pub async fn take(&self) -> Arc<Slot> {
-        let held = Held {
-            _permit: self.places.take(|| super::ended("room")).await,
-            is_in_annex: false,
+        let (own, annex) = (&self.places, &self.annex.places);
+        let has_old = |places: &Places| places.queue().has(YOUNG);
+        let held = |_permit, is_in_annex| Held {
+            _permit,
+            is_in_annex,
+        };
+        let held = match own.try_take() {
+            Some(permit) => held(Some(permit), false),
+            None if has_old(own) => held(take_from(own).await, false),
+            None => match annex.try_take() {
+                Some(permit) => held(Some(permit), true),
+                None if has_old(annex) => held(take_from(annex).await, true),
+                None => held(take_from(own).await, false),
+            },
         };
         Arc::new(Slot {
             slots: self.clone(),
@@ -107,7 +127,7 @@ impl Slots {
 impl Slot {
     /// Hold the permit during `POST /publish`. Returns `None` if too many wait.
     pub async fn admit_publish(&self) -> Option<OwnedSemaphorePermit> {
-        if !self.held.lock().is_in_annex
+        if !self.is_in_annex()
             && let Ok(permit) = Arc::clone(&self.slots.publishes).try_acquire_owned()
         {
             return Some(permit);
@@ -118,17 +138,23 @@ impl Slot {
     }
 
     /// The same for `POST /requests`.
-    pub async fn admit_request(&self) -> Option<OwnedSemaphorePermit> {
-        let permit = Arc::clone(&self.slots.annex.requests)
-            .try_acquire_owned()
-            .ok()?;
+    pub async fn admit_request(&self) -> Option<[OwnedSemaphorePermit; 2]> {
+        let Annex {
+            requests, calls, ..
+        } = &*self.slots.annex;
+        let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        let permits = [take(requests)?, take(calls)?];
         self.move_to_annex().await;
-        Some(permit)
+        Some(permits)
+    }
+
+    pub(super) fn is_in_annex(&self) -> bool {
+        self.held.lock().is_in_annex
     }
 
     /// Where the connection waits while it is idle.
     pub(super) fn queue(&self) -> &Arc<EvictionQueue> {
-        if self.held.lock().is_in_annex {
+        if self.is_in_annex() {
             self.slots.annex.places.queue()
         } else {
             self.slots.places.queue()
@@ -142,12 +168,12 @@ impl Slot {
     }
 
     async fn move_to_annex(&self) {
-        if self.held.lock().is_in_annex {
+        if self.is_in_annex() {
             return;
         }
         let places = &self.slots.annex.places;
         let _permit = match places.try_take() {
-            None => places.take(|| super::ended("room")).await,
+            None => take_from(places).await,
             free => free,
         };
         *self.held.lock() = Held {
@@ -155,4 +181,8 @@ impl Slot {
             is_in_annex: true,
         };
     }
+}
+
+async fn take_from(places: &Places) -> Option<OwnedSemaphorePermit> {
+    places.take(|| super::ended("room")).await
 }

@@ -11,6 +11,7 @@ mod device_replay;
 mod durable_replay;
 mod enqueue;
 mod feed;
+mod filling;
 mod matched;
 mod order;
 mod outgoing;
@@ -29,6 +30,7 @@ pub use buffer_grants::{BufferGrants, Grant};
 pub use completion::{AckTarget, Completion};
 pub use counted::TopicCounters;
 pub use enqueue::{DiskVerdict, ForGroups};
+pub use filling::Filling;
 pub use matched::{MatchCache, Matched, MatchedShare, Share};
 pub(crate) use order::count_abandoned;
 pub(crate) use outgoing::encode_properties;
@@ -128,6 +130,7 @@ pub struct Router {
     /// Traces and live views.
     taps: Taps,
     pub topic_counters: TopicCounters,
+    pub filling: Filling,
     /// The node has a ring of client events.
     records_events: bool,
     /// The source of `$SYS` values. Unset if there are none.
@@ -177,6 +180,7 @@ impl Router {
             tracer: Tracer::default(),
             leaving: AtomicBool::new(false),
             taps: Taps::default(),
+            filling: Filling::default(),
             topic_counters: TopicCounters::new(&config.metrics.topics),
             records_events,
             sys: OnceLock::new(),

@@ -8,6 +8,7 @@ use flotte_cluster::clients::publisher::Links;
 use flotte_cluster::handle::ForwardWaiter;
 use flotte_cluster::id::{GroupId, NodeRef};
 use flotte_cluster::link::{Pushed, SizeClass};
+use flotte_cluster::sinks::PREFIX;
 use flotte_cluster::wire::Forward;
 use flotte_mqtt::packet::PublishParts;
 use flotte_mqtt::session::{Borrowed, Delivery, Message, TAIL_BYTES};
@@ -311,6 +312,10 @@ impl Router {
                     subscription_ids: target.ids.clone(),
                     share: None,
                 };
+                let publisher = message.publisher.as_bytes();
+                if publisher.starts_with(PREFIX.as_bytes()) && output.is_filling() {
+                    self.filling.note(publisher, &target.session);
+                }
                 output.enqueue(self.tracer.deliver(delivery, &target.session.client), *now)
             });
             drop(output);

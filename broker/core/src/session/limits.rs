@@ -3,6 +3,7 @@
 use std::iter;
 use std::sync::Arc;
 
+use flotte_api::requests::ANSWER_BYTES_MAX;
 use flotte_cluster::config::{BacklogConfig, SetLimits};
 use flotte_cluster::wire::{self, QueueLimits, QueueRule};
 use flotte_config::{Config, Size, session};
@@ -14,6 +15,9 @@ use crate::state::queue_id;
 const WINDOWS: u32 = 4;
 /// Less than the number of packet ids, so that no id is reused before the cluster knows that it is free.
 const REACH_MAX: u32 = flotte_mqtt::session::WINDOW_MAX as u32;
+/// A response topic may also carry messages that are no answers.
+const MESSAGES_PER_REQUEST: usize = 16;
+const INBOX_WINDOW: u16 = 256;
 
 /// The configured limits, shared by all sessions.
 #[derive(Debug, Clone, Default)]
@@ -47,6 +51,20 @@ impl Limits {
             },
         };
         limits.reload(session);
+        limits
+    }
+
+    /// The inbox must hold an answer for each waiting request, whatever the limits for devices are.
+    pub(crate) fn for_inbox(&self, config: &Config) -> Self {
+        let (mut limits, requests) = (self.clone(), config.admin.requests_max as usize);
+        let outbound = Arc::make_mut(&mut limits.outbound);
+        outbound.queue_max_messages = outbound
+            .queue_max_messages
+            .max(MESSAGES_PER_REQUEST * requests);
+        outbound.queue_max_bytes = outbound
+            .queue_max_bytes
+            .max(2 * ANSWER_BYTES_MAX * requests);
+        outbound.inflight_max = outbound.inflight_max.max(INBOX_WINDOW);
         limits
     }
 

@@ -44,6 +44,12 @@ use crate::session::{Limits, Registry, Session};
 /// The client that receives the answers to a node's requests has this id, followed by 32 random hexadecimal digits.
 pub const INBOX_PREFIX: &str = "$requests/";
 
+pub(crate) fn is_inbox(client: &str) -> bool {
+    let is_random =
+        |rest: &str| rest.len() == 32 && rest.bytes().all(|one| one.is_ascii_hexdigit());
+    client.strip_prefix(INBOX_PREFIX).is_some_and(is_random)
+}
+
 /// The state that all workers share.
 pub struct Shared {
     /// The whole configuration.
@@ -195,9 +201,7 @@ impl Shared {
 
     /// Tells whether a client id is that of a bridge or an inbox. No other client may use it.
     pub fn is_own_client(&self, client: &str) -> bool {
-        let is_random =
-            |rest: &str| rest.len() == 32 && rest.bytes().all(|one| one.is_ascii_hexdigit());
-        self.bridges.own(client) || client.strip_prefix(INBOX_PREFIX).is_some_and(is_random)
+        self.bridges.own(client) || is_inbox(client)
     }
 
     /// The longest time that a healthy cluster needs to answer.

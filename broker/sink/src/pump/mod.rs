@@ -4,6 +4,7 @@
 //! the pump of a former leader still runs. Its [`Course`] decides what follows a failure.
 
 mod burial;
+mod patience;
 mod republishing;
 mod witness;
 
@@ -63,6 +64,7 @@ struct Pump<'a> {
     course: Course,
     /// With the time of its start. Only a pump that publishes into the cluster has one.
     tenure: Option<(Tenure, Instant)>,
+    patience: patience::Patience,
     /// Unset at the start, and after a connect has failed.
     has_files: bool,
     /// The number of the first message without an outcome.
@@ -135,6 +137,7 @@ impl Assignment {
             plan,
             course,
             tenure: None,
+            patience: Default::default(),
             has_files: false,
             next: 0,
             ahead: BTreeMap::new(),

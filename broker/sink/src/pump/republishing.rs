@@ -11,7 +11,7 @@ use flotte_cluster::fences::FENCED_MS;
 use flotte_cluster::handle::{Refused, Tenure};
 use flotte_cluster::wire::{Fate, Origin};
 use flotte_mqtt::ClientId;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Pump;
 use crate::batch::Batch;
@@ -20,6 +20,7 @@ use crate::republish::{Outlet, Output, Unpublished};
 
 /// A longer wait for the subscribers' queues shows in the state of the sink. A repeat would only double the messages for the others.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(5);
+const ASK_EVERY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl Pump<'_> {
@@ -51,6 +52,7 @@ impl Pump<'_> {
                 });
             }
         }
+        let (count, newest_ms) = (outputs.len(), *batch.times_ms(|_| true).end());
         let mut published = pin!(outlet.publish(outputs));
         let outcomes = match timeout(QUIET_WAIT_MAX, &mut published).await {
             Ok(outcomes) => outcomes,
@@ -84,6 +86,26 @@ impl Pump<'_> {
                 batch.dead.push(item.stamped);
             }
         }
-        self.finish(batch).await.map(|()| next)
+        self.finish(batch).await?;
+        let has_backlog = (assignment.lane.view()).is_some_and(|view| self.next < view.claimed_end);
+        if count > 0 && self.patience.handle_batch(count, newest_ms, has_backlog) {
+            self.await_subscribers(outlet).await;
+        }
+        Ok(next)
+    }
+
+    async fn await_subscribers(&mut self, outlet: &dyn Outlet) {
+        let assignment = self.assignment;
+        while self.patience.may_wait() && assignment.is_valid() {
+            let began = Instant::now();
+            let is_too_fast = outlet.is_too_fast(&assignment.sink.record.name).await;
+            if is_too_fast {
+                sleep(ASK_EVERY).await;
+            }
+            self.patience.handle_wait(began.elapsed());
+            if !is_too_fast {
+                return;
+            }
+        }
     }
 }

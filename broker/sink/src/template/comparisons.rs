@@ -1,15 +1,20 @@
-//! Makes a comparison of a text with a number an error. In Jinja, `"9" > 80` is true, and `"80" == 80` is false.
+//! Makes it an error to take a text for a number. In Jinja, `"9" > 80` is true, `"80" == 80` is false, and `"21" * 2` is `"2121"`.
 //!
-//! The library has no hook for its operators. So each comparison becomes the call of a function: `a < b` becomes `_compare(a, "<", b)`.
+//! The library has no hook for its operators, so this edits the template. `a < b` becomes `_compare(a, "<", b)`, and `a * b` becomes
+//! `a|_factor * b|_factor`.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
 use flotte_text::visible::cut;
-use minijinja::machinery::{Token, tokenize};
+use minijinja::machinery::Token;
 use minijinja::value::{Rest, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, State, Value};
 
+use super::tokens::{Piece, Role, pieces};
+
+const FACTOR: &str = "|_factor";
+const HINT: &str = "use `| number` for a number in quotes";
 const SHOWN_CHARS_MAX: usize = 20;
 const CALL: &str = "_compare(";
 /// Each operator with the names of its test, as in `select("gt", 80)`.
@@ -22,7 +27,7 @@ const TESTS: [(&str, &[&str]); 6] = [
     (">=", &[">=", "ge"]),
 ];
 /// These words bind less than a comparison.
-const WEAKER: [&str; 6] = ["and", "or", "not", "if", "else", "recursive"];
+const WEAKER: [&str; 5] = ["and", "or", "if", "else", "recursive"];
 
 /// Replacements in a template, in their order.
 #[derive(Debug, Default)]
@@ -33,15 +38,26 @@ pub(super) struct Edits(Vec<(Range<usize>, String)>);
 struct Chain {
     start: Option<usize>,
     has_operator: bool,
+    /// The operand since the last operator follows a `*`.
+    is_factor: bool,
+    /// The last token ends an operand. So a `-` is no sign, and a word is no variable.
+    has_operand: bool,
 }
 
 pub(super) fn add_to(environment: &mut Environment<'_>) {
     environment.add_function(CALL.trim_end_matches('('), chain);
+    environment.add_filter(&FACTOR[1..], factor);
+    environment.add_test("in", |state: &State<'_, '_>, one: &Value, all: &Value| {
+        contains(state, all, one)
+    });
     for (operator, names) in TESTS {
         for name in names {
-            environment.add_test(*name, move |left: &Value, right: &Value| {
-                compare(left, operator, right)
-            });
+            environment.add_test(
+                *name,
+                move |state: &State<'_, '_>, left: &Value, right: &Value| {
+                    compare(state, left, operator, right)
+                },
+            );
         }
     }
 }
@@ -50,39 +66,48 @@ impl Edits {
     /// `source` must be a valid template.
     pub fn of(source: &str) -> Self {
         let (mut edits, mut chains) = (Self::default(), vec![Chain::default()]);
-        let (mut before, mut before_end) = (Token::BlockEnd, 0);
-        // The next word is the name of an attribute, a filter or a test. The next `in` belongs to `for`.
-        let (mut is_name, mut is_in_for) = (false, false);
-        let mut not_at = None;
-        for (token, span) in tokenize(source, false, Default::default()).flatten() {
-            let at = span.start_offset as usize..span.end_offset as usize;
-            let word = match token {
-                Token::Ident(word) if !is_name => word,
-                _ => "",
-            };
+        // The next `in` belongs to `for`, or to the `not` at this offset.
+        let (mut is_in_for, mut not_at, mut before_end) = (false, None, 0);
+        for piece in pieces(source) {
+            let (Piece { token, at, .. }, word) = (&piece, piece.word(Role::Free));
             let is_closer = matches!(
                 token,
                 Token::ParenClose | Token::BracketClose | Token::BraceClose
             );
             let chain = chains.last_mut().expect("the brackets are balanced");
-            let is_tag = matches!(before, Token::BlockStart);
-            if word == "not" && chain.start.is_some() {
+            let keyword = word.filter(|_| chain.has_operand).unwrap_or_default();
+            let is_prefix = word == Some("not") && !chain.has_operand;
+            let ends_targets = keyword == "in" && std::mem::take(&mut is_in_for);
+            if keyword == "not" {
                 not_at = Some(at.start);
-            } else if is_tag || word == "in" && is_in_for {
-                is_in_for = word == "for";
+                edits.end_operand(chain, before_end);
+            } else if let Some(tag) = piece.word(Role::Tag) {
+                is_in_for = tag == "for";
+            } else if is_closer
+                || is_prefix
+                || ends_targets
+                || WEAKER.contains(&keyword)
+                || is_separator(token)
+            {
                 edits.close(chain, before_end);
-            } else if is_closer || WEAKER.contains(&word) || is_separator(&token) {
-                edits.close(chain, before_end);
-            } else if word == "in" || is_operator(&token) {
+            } else if keyword == "in" || is_comparison(token) {
                 let operator = not_at.map_or(&source[at.clone()], |_| "not in");
+                edits.end_operand(chain, before_end);
                 if !std::mem::replace(&mut chain.has_operator, true) {
                     let start = chain.start.unwrap_or(at.start);
                     edits.0.push((start..start, CALL.into()));
                 }
                 let start = not_at.take().unwrap_or(at.start);
                 edits.0.push((start..at.end, format!(", \"{operator}\", ")));
+                chain.has_operand = false;
+            } else if is_arithmetic(token) && chain.has_operand {
+                let is_product = matches!(token, Token::Mul);
+                chain.is_factor |= is_product;
+                edits.end_operand(chain, before_end);
+                (chain.is_factor, chain.has_operand) = (is_product, false);
             } else {
                 chain.start.get_or_insert(at.start);
+                chain.has_operand = !is_arithmetic(token);
             }
             if is_closer {
                 chains.pop();
@@ -92,12 +117,9 @@ impl Edits {
             ) {
                 chains.push(Chain::default());
             }
-            let is_negated_test =
-                matches!((&before, &token), (Token::Ident("is"), Token::Ident("not")));
-            is_name = word == "is" || is_negated_test || matches!(token, Token::Dot | Token::Pipe);
-            (before, before_end) = (token, at.end);
+            before_end = at.end;
         }
-        // Calls that begin at one place are equal, so their order does not matter.
+        // The sort is stable, so a factor ends before its call does.
         edits.0.sort_by_key(|(range, _)| (range.start, range.end));
         edits
     }
@@ -126,7 +148,14 @@ impl Edits {
         source_at + offset - edited_at
     }
 
+    fn end_operand(&mut self, chain: &mut Chain, end: usize) {
+        if std::mem::take(&mut chain.is_factor) {
+            self.0.push((end..end, FACTOR.into()));
+        }
+    }
+
     fn close(&mut self, chain: &mut Chain, end: usize) {
+        self.end_operand(chain, end);
         if std::mem::take(chain).has_operator {
             self.0.push((end..end, ")".into()));
         }
@@ -142,18 +171,34 @@ fn is_separator(token: &Token<'_>) -> bool {
         )
 }
 
-fn is_operator(token: &Token<'_>) -> bool {
+fn is_arithmetic(token: &Token<'_>) -> bool {
+    use Token as T;
+    matches!(
+        token,
+        T::Plus | T::Minus | T::Mul | T::Div | T::FloorDiv | T::Mod | T::Pow | T::Tilde
+    )
+}
+
+fn is_comparison(token: &Token<'_>) -> bool {
     use Token as T;
     matches!(token, T::Eq | T::Ne | T::Lt | T::Lte | T::Gt | T::Gte)
 }
 
+fn factor(value: Value) -> Result<Value, Error> {
+    if value.kind() != ValueKind::String {
+        return Ok(value);
+    }
+    let detail = format!("it multiplies {}: {HINT}", described(&value));
+    Err(Error::new(ErrorKind::InvalidOperation, detail))
+}
+
 /// Takes values with an operator between each two, as in `0 < t < 80`.
-fn chain(state: &mut State<'_, '_>, parts: Rest<Value>) -> Result<bool, Error> {
+fn chain(state: &State<'_, '_>, parts: Rest<Value>) -> Result<bool, Error> {
     for [left, operator, right] in parts.array_windows().step_by(2) {
         let holds = match operator.as_str().unwrap_or_default() {
             "in" => contains(state, right, left)?,
             "not in" => !contains(state, right, left)?,
-            operator => compare(left, operator, right)?,
+            operator => compare(state, left, operator, right)?,
         };
         if !holds {
             return Ok(false);
@@ -163,11 +208,19 @@ fn chain(state: &mut State<'_, '_>, parts: Rest<Value>) -> Result<bool, Error> {
 }
 
 /// Only values of one kind have an order.
-fn compare(left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
+fn compare(
+    state: &State<'_, '_>,
+    left: &Value,
+    operator: &str,
+    right: &Value,
+) -> Result<bool, Error> {
     let is_equality = matches!(operator, "==" | "!=");
     let is_mixed = left.kind() != right.kind() && (!is_equality || are_confused(left, right));
     if is_mixed || left.is_undefined() || right.is_undefined() {
         return Err(mismatch(left, right));
+    }
+    if left.as_object().is_some() {
+        state.consume_fuel(left.len().min(right.len()).unwrap_or(0) as u64)?;
     }
     Ok(match operator {
         "==" => left == right,
@@ -180,7 +233,7 @@ fn compare(left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
 }
 
 /// A list that has both texts and numbers may be asked for either.
-fn contains(state: &mut State<'_, '_>, all: &Value, one: &Value) -> Result<bool, Error> {
+fn contains(state: &State<'_, '_>, all: &Value, one: &Value) -> Result<bool, Error> {
     if one.is_undefined() || all.is_undefined() {
         return Err(mismatch(one, all));
     }
@@ -188,14 +241,15 @@ fn contains(state: &mut State<'_, '_>, all: &Value, one: &Value) -> Result<bool,
     if !has_its_kind && let Some(other) = all.try_iter()?.find(|member| are_confused(one, member)) {
         return Err(mismatch(one, &other));
     }
-    state.perform_test("in", &[one.clone(), all.clone()])
+    minijinja::tests::is_in(state, one, all)
 }
 
+/// Tells whether one is a text that may stand for the other.
 fn are_confused(left: &Value, right: &Value) -> bool {
-    use ValueKind::{Number, String};
+    use ValueKind::{Bool, Number, String};
     matches!(
         (left.kind(), right.kind()),
-        (Number, String) | (String, Number)
+        (Number | Bool, String) | (String, Number | Bool)
     )
 }
 
@@ -203,19 +257,20 @@ fn mismatch(left: &Value, right: &Value) -> Error {
     if left.is_undefined() || right.is_undefined() {
         return ErrorKind::UndefinedError.into();
     }
-    let [left_is, right_is] = [left, right].map(|value| match value.kind() {
+    let mut detail = format!("it compares {} with {}", described(left), described(right));
+    if are_confused(left, right) && (left.is_number() || right.is_number()) {
+        detail = format!("{detail}: {HINT}");
+    }
+    Error::new(ErrorKind::InvalidOperation, detail)
+}
+
+fn described(value: &Value) -> String {
+    match value.kind() {
         ValueKind::String => format!("the text \"{}\"", cut(&value.to_string(), SHOWN_CHARS_MAX)),
         ValueKind::Number => format!("the number {value}"),
         ValueKind::None => "null".into(),
         kind => format!("a {kind}"),
-    });
-    let hint = if are_confused(left, right) {
-        ": use `| number` for a number in quotes"
-    } else {
-        ""
-    };
-    let detail = format!("it compares {left_is} with {right_is}{hint}");
-    Error::new(ErrorKind::InvalidOperation, detail)
+    }
 }
 
 #[cfg(test)]
@@ -225,6 +280,18 @@ mod tests {
     #[test]
     fn each_comparison_becomes_a_call_with_its_whole_operands() {
         for (source, edited) in [
+            (
+                "{{ a.is not in b and recursive>1 }}",
+                "{{ C(a.is , 'not in',  b) and C(recursive, '>', 1) }}",
+            ),
+            (
+                "{{ -a*-b.c*(d*2)+f(*g)>e*2 }}",
+                "{{ C(-a|F*-b.c|F*(d|F*2|F)|F+f(*g), '>', e|F*2|F) }}",
+            ),
+            (
+                "{{ a*2 not in b if not c*2 }}",
+                "{{ C(a|F*2|F , 'not in',  b) if not c|F*2|F }}",
+            ),
             (
                 "a > b {{ a.in + 1 >= -2 }}",
                 "a > b {{ C(a.in + 1 , '>=',  -2) }}",
@@ -250,7 +317,10 @@ mod tests {
                 "{% set a = {'k': C((C(b, '>', 1)), '!=', c)} %}",
             ),
         ] {
-            let expected = edited.replace("C(", CALL).replace('\'', "\"");
+            let expected = edited
+                .replace("C(", CALL)
+                .replace("|F", FACTOR)
+                .replace('\'', "\"");
             let (edits, source) = (Edits::of(source), source.replace('\'', "\""));
             assert_eq!(edits.apply(&source), expected);
             assert_eq!(edits.offset_in_source(expected.len()), source.len());

@@ -1,12 +1,44 @@
 //! The filters that Flotte adds to Jinja.
 
 use minijinja::value::ValueKind;
-use minijinja::{Environment, Error, ErrorKind, Value};
+use minijinja::{Environment, Error, ErrorKind, State, Value};
 
-pub(super) fn add_to(environment: &mut Environment<'_>) {
+use super::Dialect;
+
+pub(super) fn add_to(environment: &mut Environment<'_>, dialect: Dialect) {
+    if dialect != Dialect::Lenient {
+        environment.add_filter("leaves", leaves);
+        environment.add_global("null", ());
+    }
     environment.add_filter("tag", tag);
     environment.add_filter("field", field);
     environment.add_filter("number", number);
+}
+
+/// Like `items`, but it descends into objects. The name of a value is its path, such as `bme280/t`, and is safe in a topic.
+fn leaves(state: &State<'_, '_>, object: Value) -> Result<Value, Error> {
+    if object.kind() != ValueKind::Map {
+        let why = format!("`leaves` needs an object, not {}", object.kind());
+        return Err(Error::new(ErrorKind::InvalidOperation, why));
+    }
+    let (mut found, mut open) = (Vec::new(), vec![(None, object)]);
+    while let Some((path, value)) = open.pop() {
+        if value.kind() != ValueKind::Map {
+            found.push(Value::from_iter([
+                Value::from_safe_string(path.unwrap_or_default()),
+                value,
+            ]));
+            continue;
+        }
+        for key in Vec::from_iter(value.try_iter()?).into_iter().rev() {
+            let below = path
+                .as_ref()
+                .map_or(key.to_string(), |path: &String| format!("{path}/{key}"));
+            state.consume_fuel(1 + below.len() as u64 / 64)?;
+            open.push((Some(below), value.get_item(&key)?));
+        }
+    }
+    Ok(found.into())
 }
 
 /// Escapes a measurement, a tag or a key of InfluxDB's line protocol.
@@ -43,6 +75,12 @@ fn field(value: Value) -> Result<Value, Error> {
 
 /// Writes a number, also one in quotes. The first value of a field in InfluxDB fixes its type, so nothing else may pass.
 fn number(value: Value) -> Result<Value, Error> {
+    if let Some(whole) = value
+        .as_str()
+        .and_then(|text| text.trim().parse::<i64>().ok())
+    {
+        return Ok(whole.into());
+    }
     let quoted = value
         .as_str()
         .and_then(|text| text.trim().parse::<f64>().ok());

@@ -2,13 +2,14 @@
 
 mod comparisons;
 mod filters;
+mod tokens;
 mod variables;
 
 use std::io;
 use std::ops::Range;
 
 use flotte_text::visible::cut;
-use minijinja::machinery::{Token, parse_expr, tokenize};
+use minijinja::machinery::parse_expr;
 use minijinja::value::{Serde, ValueKind};
 use minijinja::{Captured, Environment, Error, ErrorKind, UndefinedBehavior, Value};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -16,6 +17,7 @@ use serde_json::json;
 
 use crate::targets::shortened;
 use comparisons::Edits;
+use tokens::{Role, pieces};
 pub(crate) use variables::Variables;
 
 const NAME: &str = "template";
@@ -25,6 +27,8 @@ const FUEL: u64 = 100_000;
 pub(crate) const BYTES_MAX: usize = 1 << 20;
 /// An expression runs as a template, between these two texts.
 const AROUND: [&str; 2] = ["{% set value = ", " %}"];
+const HAS_EMPTY_VALUE: &str = "has_empty_value";
+const NESTING_MAX: usize = 4;
 const QUOTED_CHARS_MAX: usize = 30;
 
 /// All but the unreserved characters of RFC 3986.
@@ -43,6 +47,7 @@ pub(crate) struct Template {
     written: Range<usize>,
     edits: Edits,
     escape: Escape,
+    dialect: Dialect,
     reads_payload: bool,
     /// It writes InfluxDB's line protocol.
     writes_points: bool,
@@ -120,7 +125,7 @@ impl Template {
         environment.set_debug(false);
         environment.set_fuel(Some(FUEL));
         environment.set_undefined_behavior(UndefinedBehavior::Chainable);
-        filters::add_to(&mut environment);
+        filters::add_to(&mut environment, dialect);
         environment
             .add_template_owned(NAME, source.clone())
             .map_err(invalid)?;
@@ -132,9 +137,14 @@ impl Template {
                 || environment.globals().any(|(global, _)| global == name)
         };
         if let Some(unknown) = used.iter().filter(|name| !is_known(name)).min() {
-            let at = words(&source).find(|(_, word, _)| word == unknown);
+            let at = pieces(&source).find(|one| one.word(Role::Free) == Some(unknown));
             let why = format!("there is no variable `{unknown}`");
-            let why = refusal(setting, text, at.map(|(.., at)| at - written.start), &why);
+            let why = refusal(
+                setting,
+                text,
+                at.map(|one| one.at.start.saturating_sub(written.start)),
+                &why,
+            );
             return Err(format!("{why}: use {}", variables::NAMES.join(", ")));
         }
         // The library finds an unknown filter only when it comes to it.
@@ -155,6 +165,12 @@ impl Template {
                     &said(&error),
                 ));
             }
+            let paths = template.undeclared_variables(true);
+            if let Some(field) = paths.iter().find_map(|path| path.strip_prefix("payload.")) {
+                return Err(format!(
+                    "`{setting}`: `payload` is a text and has no fields: use `json.{field}`"
+                ));
+            }
             edits = Edits::of(&source);
             comparisons::add_to(&mut environment);
             let edited = environment.add_template_owned(NAME, edits.apply(&source));
@@ -162,7 +178,15 @@ impl Template {
         }
 
         environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
-        environment.set_formatter(move |out, _, value| Ok(out.write_str(&escape.apply(value)?)?));
+        environment.set_formatter(move |out, state, value| {
+            if dialect != Dialect::Lenient && has_missing_member(value, NESTING_MAX) {
+                return Err(ErrorKind::UndefinedError.into());
+            }
+            if value.as_str() == Some("") {
+                state.set_temp(HAS_EMPTY_VALUE, true.into());
+            }
+            Ok(out.write_str(&escape.apply(value)?)?)
+        });
         let names_filter = |(at, _)| {
             let before = text[..at].trim_end_matches([' ', '\n', '\t', '"', '\'']);
             ["|", "filter", "map("]
@@ -179,6 +203,7 @@ impl Template {
             written,
             edits,
             escape,
+            dialect,
             writes_points: false,
             reads_payload: variables::OF_PAYLOAD
                 .iter()
@@ -202,15 +227,26 @@ impl Template {
 
     /// An error is the reason of a dead letter.
     pub fn render(&self, variables: &Variables) -> Result<String, String> {
+        self.render_any(variables).map(Option::unwrap_or_default)
+    }
+
+    /// Returns `None` if the template writes nothing, not even an empty value.
+    pub fn render_any(&self, variables: &Variables) -> Result<Option<String>, String> {
         let mut output = Bounded(Vec::new());
-        self.run(variables, &mut output)?;
+        let ran = self.run(variables, &mut output)?;
+        if output.0.is_empty() && ran.state().get_temp(HAS_EMPTY_VALUE).is_none() {
+            return Ok(None);
+        }
         let text = match self.escape {
             Escape::Name | Escape::Text | Escape::Level => &output.0,
             _ => output.0.trim_ascii(),
         };
         if self.escape == Escape::Json && !text.is_empty() {
             serde_json::from_slice::<serde_json::Value>(text)
-                .map_err(|error| format!("the template does not write JSON: {error}"))?;
+                .map_err(|error| {
+                let output = cut(&String::from_utf8_lossy(text), QUOTED_CHARS_MAX);
+                format!("the template does not write JSON: {error}. A text brings its own quotes. The output begins with {output}")
+            })?;
         }
         let text = String::from_utf8_lossy(text);
         if self.writes_points && self.has_stray_comment(&text) {
@@ -218,7 +254,7 @@ impl Template {
                 "a measurement begins with `#`, so InfluxDB would take it for a comment".into(),
             );
         }
-        Ok(text.into())
+        Ok(Some(text.into()))
     }
 
     fn run(&self, variables: &Variables, output: &mut Bounded) -> Result<Captured<'_>, String> {
@@ -228,7 +264,7 @@ impl Template {
             ));
         }
         let template = self.environment.get_template(NAME);
-        let scope = variables.scope(self.escape);
+        let scope = variables.scope(self.escape, self.dialect);
         let ran = template.and_then(|template| template.render_captured_to(scope, output));
         let ran = ran.map_err(|error| self.explain(&error, variables))?;
         let (used, _) = ran.state().fuel_levels().unwrap_or_default();
@@ -240,8 +276,8 @@ impl Template {
         if error.kind() == ErrorKind::WriteFailure {
             return format!("the template writes more than {BYTES_MAX} bytes");
         }
-        let hint = variables.json_error();
-        let hint = hint.map(|why| format!("; the payload is not JSON: {why}"));
+        let hint = variables.flaw_of_payload().filter(|_| self.reads_payload);
+        let hint = hint.map(|why| format!("; {why}"));
         shortened(&format!(
             "the template failed{} in `{}`: {}{}",
             self.place_of(error).unwrap_or_default(),
@@ -319,32 +355,14 @@ fn refusal(setting: &str, text: &str, offset: Option<usize>, why: &str) -> Strin
     format!("`{setting}`: {why} (line {line}, column {column}, at `{near}`)")
 }
 
-/// Each word of a template's expressions, with the token before it and its offset. `is not` counts as `is`.
-fn words(source: &str) -> impl Iterator<Item = (Token<'_>, &str, usize)> {
-    let mut before = Token::BlockEnd;
-    let tokens = tokenize(source, false, Default::default()).flatten();
-    tokens.filter_map(move |(token, span)| match (&before, &token) {
-        (Token::Ident("is"), Token::Ident("not")) => None,
-        (_, &Token::Ident(word)) => {
-            let before = std::mem::replace(&mut before, token);
-            Some((before, word, span.start_offset as usize))
-        }
-        _ => {
-            before = token;
-            None
-        }
-    })
-}
-
 /// Finds an unknown filter or test, also in a branch that only some messages take.
 fn unknown_name(template: &minijinja::Template<'_, '_>, source: &str) -> Option<(Error, usize)> {
-    words(source).find_map(|(before, word, at)| {
-        let error = match before {
-            Token::Pipe => template.new_state().apply_filter(word, &[]).err(),
-            Token::Ident("is") => template.new_state().perform_test(word, &[]).err(),
-            _ => None,
-        };
-        Some((error.filter(is_unknown)?, at))
+    pieces(source).find_map(|one| {
+        let of_filter = |name| template.new_state().apply_filter(name, &[]).err();
+        let of_test = |name| template.new_state().perform_test(name, &[]).err();
+        let error = one.word(Role::Filter).and_then(of_filter);
+        let error = error.or_else(|| one.word(Role::Test).and_then(of_test));
+        Some((error.filter(is_unknown)?, one.at.start))
     })
 }
 
@@ -357,12 +375,12 @@ impl Escape {
     fn apply(self, value: &Value) -> Result<String, Error> {
         let invalid = |why| Err(Error::new(ErrorKind::InvalidOperation, why));
         if self == Self::Json && !value.is_safe() {
-            return Ok(json!(value).to_string());
+            return json_of(value);
         }
         let text = match (self, value.kind()) {
-            (Self::Text | Self::Level, kind) if kind != ValueKind::String => {
-                json!(value).to_string()
-            }
+            // An `if` without an `else` gives this.
+            (_, ValueKind::Undefined) => String::new(),
+            (Self::Text | Self::Level, kind) if kind != ValueKind::String => json_of(value)?,
             _ => value.to_string(),
         };
         let is_level =
@@ -375,11 +393,37 @@ impl Escape {
             Self::Path | Self::Query => utf8_percent_encode(&text, RESERVED).collect(),
             Self::Markup => minijinja::HtmlEscape(&text).to_string(),
             Self::Level if !is_level() => {
-                return invalid("a value in a topic must be one level, without `/`, `+` or `#`");
+                let text = cut(&text, QUOTED_CHARS_MAX);
+                let why = format!(
+                    "a value in a topic must be one level, without `/`, `+` or `#`, but it is `{text}`: use `| replace` or `| safe`"
+                );
+                return Err(Error::new(ErrorKind::InvalidOperation, why));
             }
             Self::Name | Self::Level => text,
         })
     }
+}
+
+/// The keys of an object are sorted. Only the second way can write a number beyond 64 bits.
+fn json_of(value: &Value) -> Result<String, Error> {
+    let sorted = serde_json::to_value(value).map(|json| json.to_string());
+    let text = sorted.or_else(|_| serde_json::to_string(value));
+    text.map_err(|why| Error::new(ErrorKind::BadSerialization, why.to_string()))
+}
+
+/// JSON would write null for such a value. This looks only as deep as people nest in a template.
+fn has_missing_member(value: &Value, depth: usize) -> bool {
+    let is_map = value.kind() == ValueKind::Map;
+    let members =
+        (depth > 0 && (is_map || value.kind() == ValueKind::Seq)).then(|| value.try_iter().ok());
+    members.flatten().into_iter().flatten().any(|member| {
+        let member = if is_map {
+            value.get_item(&member).unwrap_or_default()
+        } else {
+            member
+        };
+        member.is_undefined() || has_missing_member(&member, depth - 1)
+    })
 }
 
 impl io::Write for Bounded {
@@ -436,6 +480,17 @@ mod tests {
             ("json is defined and json.t > 80", "hot", false),
             ("json.t != none and json.t > 80", r#"{"t": null}"#, false),
             ("json not in [1, '2'] and 'ai' in topic", "2", true),
+            (
+                "json.t != null and json.t > 80",
+                r#"{"h": nan, "t": 91}"#,
+                true,
+            ),
+            ("payload == 'ON'", "ON\0", true),
+            (
+                "json | leaves == [['a/b', 1], ['a/c', [2]], ['d', 3]]",
+                r#"{"a": {"b": 1, "c": [2]}, "d": 3}"#,
+                true,
+            ),
             ("'t' in json", r#"{"t": 1}"#, true),
             ("json | select('gt', 1) | list", "[1, 2]", true),
             ("topic == 'air/7'", &"x".repeat(BYTES_MAX + 1), true),
@@ -477,11 +532,53 @@ mod tests {
                 "unknown filter (line 1, column 21",
             ),
             ("item", "", "no variable `item`"),
+            ("10 * json > 5", r#""21""#, "multiplies the text"),
+            ("json is in [80]", r#""80""#, "compares"),
+            ("json == true", r#""true""#, "compares"),
+            ("payload.t > 80", "", "use `json.t`"),
             ("{{ qos }}", "", "without `{{`"),
             ("1 %}{{ 2", "", "syntax"),
         ] {
             let error = holds(when, payload).unwrap_err();
             assert!(error.contains(cause), "{when}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_strict_template_writes_any_value_or_fails() {
+        let render = |text, payload| {
+            let template = Template::new("publish.payload", text, Escape::Json, Dialect::Strict);
+            template.unwrap().render(&variables(payload))
+        };
+        assert_eq!(
+            render("{{ json * -10 }}", "18446744073709551615").unwrap(),
+            "-184467440737095516150"
+        );
+        assert_eq!(render("{{ json | number }}", r#""7""#).unwrap(), "7");
+        assert!(render("{{ {json: 1} }}", "null").is_err());
+        assert!(render("{{ {'a': [json.t]} }}", "{}").is_err());
+        let lists = json!([vec![0; 1_000], vec![0; 1_000]]).to_string();
+        let slow = render(
+            "{% for _ in json[0] if json[0] != json[1] %}{% endfor %}",
+            &lists,
+        );
+        assert!(slow.unwrap_err().contains("fuel"));
+    }
+
+    #[test]
+    fn an_empty_value_is_not_nothing() {
+        for (text, expected) in [
+            ("{{ payload }}", Some("")),
+            ("{{ 1 if payload }}", None),
+            ("{% if payload %}1{% endif %}", None),
+        ] {
+            let template =
+                Template::new("publish.payload", text, Escape::Text, Dialect::Strict).unwrap();
+            assert_eq!(
+                template.render_any(&variables("")).unwrap().as_deref(),
+                expected,
+                "{text}"
+            );
         }
     }
 

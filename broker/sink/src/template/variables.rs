@@ -5,8 +5,11 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use flotte_api::sinks::SinkRecord;
+use flotte_text::json::{repaired, without_padding};
 use minijinja::Value;
 use minijinja::value::{Object, Serde};
+
+use super::{Dialect, Escape};
 
 pub(super) const NAMES: [&str; 13] = [
     "id",
@@ -48,7 +51,8 @@ struct Fields {
 struct Scope {
     fields: Arc<Fields>,
     item: Option<Value>,
-    is_topic_safe: bool,
+    escape: Escape,
+    dialect: Dialect,
 }
 
 impl Variables {
@@ -80,17 +84,21 @@ impl Variables {
         text.map_or(0, String::len)
     }
 
-    /// Why the payload is no JSON, if a template has tried to read it.
-    pub(super) fn json_error(&self) -> Option<&str> {
-        self.fields.json.get()?.as_ref().err().map(String::as_str)
+    /// Why the payload may have been missing for a template that reads it.
+    pub(super) fn flaw_of_payload(&self) -> Option<String> {
+        match self.fields.json.get() {
+            Some(Err(why)) => Some(format!("the payload is not JSON: {why}")),
+            Some(Ok(_)) => None,
+            None => (self.record().payload.is_none()).then(|| "the payload is not text".into()),
+        }
     }
 
-    /// In the template of a topic, the variable `topic` is safe: it may have several levels.
-    pub(super) fn scope(&self, escape: super::Escape) -> Value {
+    pub(super) fn scope(&self, escape: Escape, dialect: Dialect) -> Value {
         Value::from_object(Scope {
             fields: Arc::clone(&self.fields),
             item: self.item.clone(),
-            is_topic_safe: escape == super::Escape::Level,
+            escape,
+            dialect,
         })
     }
 }
@@ -104,7 +112,10 @@ impl Object for Scope {
         } = &*self.fields;
         Some(match key.as_str()? {
             "id" => record.id.as_str().into(),
-            "topic" if self.is_topic_safe => Value::from_safe_string(record.topic.clone()),
+            // It may have several levels.
+            "topic" if self.escape == Escape::Level => {
+                Value::from_safe_string(record.topic.clone())
+            }
             "topic" => record.topic.as_str().into(),
             "levels" => record.topic.split('/').collect(),
             "clientid" => record.clientid.as_str().into(),
@@ -113,19 +124,24 @@ impl Object for Scope {
             "retain" => record.retain.into(),
             "timestamp" => record.timestamp.into(),
             "timestamp_us" => record.timestamp_us.into(),
-            "payload" => record.payload.as_deref()?.into(),
+            "payload" if self.dialect == Dialect::Lenient => record.payload.as_deref()?.into(),
+            "payload" => text_of(payload)?.into(),
             "payload_base64" => record.payload_base64.as_deref()?.into(),
             "json" => json.get_or_init(|| parse(payload)).as_ref().ok()?.clone(),
-            "properties" => Serde(record.properties.as_ref()?).into(),
+            "properties" => Serde(serde_json::to_value(record.properties.as_ref()?).ok()?).into(),
             ITEM => self.item.clone()?,
             _ => return None,
         })
     }
 }
 
+fn text_of(payload: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(without_padding(payload)).ok();
+    text.filter(|text| !text.contains('\0'))
+}
+
 fn parse(payload: &[u8]) -> Result<Value, String> {
-    let json = flotte_text::json::without_padding(payload);
-    let json = serde_json::from_slice::<serde_json::Value>(json);
+    let json = serde_json::from_slice::<serde_json::Value>(&repaired(payload));
     json.map(|json| Serde(&json).into())
         .map_err(|error| error.to_string())
 }

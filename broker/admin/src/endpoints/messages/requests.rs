@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use flotte_api::publish::{Payload, Publish};
-use flotte_api::requests::{DeviceAnswer, DeviceRequest, TIMEOUT_MS_MAX};
+use flotte_api::requests::{ANSWER_BYTES_MAX, DeviceAnswer, DeviceRequest, TIMEOUT_MS_MAX};
 use flotte_api::retained::MessageProperties;
 use flotte_core::direct::limits;
 use flotte_core::router::{Outgoing, deadline};
@@ -19,7 +19,7 @@ use flotte_core::state::Shared;
 use flotte_mqtt::packet;
 use flotte_mqtt::property::Property;
 use flotte_mqtt::topic::Mountpoint;
-use flotte_requests::{Matcher, Refusal};
+use flotte_requests::{Expectation, Matcher, Refusal};
 use metrics::{counter, histogram};
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -34,7 +34,6 @@ use crate::server::audit::Summary;
 use crate::server::route::{Endpoint, uploaded};
 use crate::server::slots::Slot;
 
-const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// The commands on their way may have this many units, including those whose requests have timed out. Each takes at least one.
 const PENDING_UNITS: u32 = 4_096;
 const UNIT_BYTES: usize = 16 << 10;
@@ -126,7 +125,8 @@ impl Command {
         let left_ms = deadline
             .saturating_duration_since(Instant::now())
             .as_millis() as u64;
-        let correlation_data = deadline::correlation_data(shared.cluster(), left_ms);
+        let correlation_data =
+            deadline::correlation_data(shared.cluster(), topic.as_str(), left_ms);
         let matcher = match asked.matching.as_deref() {
             None | Some("correlation") => Ok(Matcher::Correlation(correlation_data.clone())),
             Some("any") => Ok(Matcher::Any),
@@ -160,16 +160,32 @@ impl Command {
         turn: Turn,
         slot: &Slot,
     ) -> Result<packet::Publish, Report> {
+        sending::check_node(&context.shared, &self.message).map_err(Failure::report)?;
+        let expected = context
+            .inbox
+            .expect(&self.response_topic, self.matcher.clone());
+        let mut expected = expected.map_err(|why| refused(why, Some(false)))?;
         let (deadline, mut is_published) = (self.deadline, Some(false));
-        let exchange = timeout_at(
-            deadline,
-            self.exchange(context, pending, turn, &mut is_published),
+        let exchange = self.exchange(
+            &context.shared,
+            &mut expected,
+            pending,
+            turn,
+            &mut is_published,
         );
-        let detail = match slot.closed.run_until_cancelled(exchange).await {
+        let detail = match slot
+            .closed
+            .run_until_cancelled(timeout_at(deadline, exchange))
+            .await
+        {
             Some(Ok(result)) => return result,
             None => "the caller has hung up",
             Some(Err(_)) if is_published == Some(false) => {
                 "the command was not sent within `timeout_ms`: see `flotte ctl status`"
+            }
+            Some(Err(_)) if expected.strays() > 0 => {
+                "messages have come on `response_topic`, but none fits `match`; a device with MQTT 3.1.1 needs a pointer or `any`. \
+                 The device may have run the command"
             }
             Some(Err(_)) => {
                 "no answer has come within `timeout_ms`. The device may have run the command"
@@ -183,15 +199,12 @@ impl Command {
 
     async fn exchange(
         self,
-        context: &Context,
+        shared: &Arc<Shared>,
+        expected: &mut Expectation,
         pending: Arc<Semaphore>,
         turn: Turn,
         is_published: &mut Option<bool>,
     ) -> Result<packet::Publish, Report> {
-        let shared = &context.shared;
-        sending::check_node(shared, &self.message).map_err(Failure::report)?;
-        let expected = context.inbox.expect(&self.response_topic, &self.matcher);
-        let mut expected = expected.map_err(|why| refused(why, Some(false)))?;
         expected
             .subscribed()
             .await
@@ -203,7 +216,7 @@ impl Command {
         if self.message.is_expired(now_ms()) {
             return std::future::pending().await;
         }
-        expected.begin(self.matcher);
+        expected.begin();
         *is_published = None;
         let mut answer = pin!(expected.answer());
         // An answer wins, also over an error of the publish.

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use flotte_api::parse_errors::plain;
-use flotte_api::sinks::SinkSettings;
+use flotte_api::sinks::{PublishTarget, Retaining, SinkSettings};
 use flotte_cluster::handle::{Refused, SinkLane};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::{Change, Outcome, SINKS_MAX, Sink, SinkRecord};
@@ -189,8 +189,16 @@ async fn merge(
     {
         return Err(format!("`{target}`: use an object"));
     }
-    let settings: SinkSettings = serde_path_to_error::deserialize(merged)
+    let mut settings: SinkSettings = serde_path_to_error::deserialize(merged)
         .map_err(|error| format!("`{}`: {}", error.path(), plain(error.inner())))?;
+    // Lanes race each other. With one, the newest output stays retained also if several clients publish to a topic.
+    let retains = |target: &PublishTarget| target.retain != Retaining::Fixed(false);
+    if known.is_none()
+        && !asked.contains_key("lanes")
+        && settings.publish.as_ref().is_some_and(retains)
+    {
+        settings.lanes = 1;
+    }
     let plan = plan_of(shared, settings)?;
     let SinkSettings {
         name,

@@ -11,11 +11,33 @@ use flotte_mqtt::session::Message;
 use flotte_mqtt::topic::TopicFilter;
 use flotte_sink::{Outlet, Output, Secrets, Surroundings, Unpublished, time_of_output};
 use futures::future::BoxFuture;
-use tokio::time::timeout;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::context::Context;
+use crate::queries;
 
 const READ_WITHIN: Duration = Duration::from_secs(5);
+const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+/// Before each batch, while the node is short of memory.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(250);
 
 struct Node(Arc<Shared>);
+
+/// Asks a node whether a sink should wait for its subscribers.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HoldsBack {
+    sink: String,
+}
+
+impl queries::Query for HoldsBack {
+    const NAME: &'static str = "holds_back";
+    type Answer = bool;
+
+    async fn answer(self, context: Context) -> bool {
+        context.shared.router.filling.holds_back(&self.sink)
+    }
+}
 
 /// What this node gives to its sinks.
 pub fn surroundings(shared: &Arc<Shared>) -> Surroundings {
@@ -40,7 +62,8 @@ impl Outlet for Node {
         let wait = |why: &str| vec![Err(Unpublished::ForNow(why.into()))];
         Box::pin(async move {
             if self.0.admission.is_short_of_memory() {
-                return wait("this node is short of memory: see `limits.memory_high_water`");
+                // To stop would block the alarms of clients at healthy nodes, and would free no memory.
+                sleep(SHORTAGE_PAUSE).await;
             }
             let mut messages = Vec::with_capacity(outputs.len());
             for output in outputs {
@@ -61,6 +84,14 @@ impl Outlet for Node {
             outcomes
                 .map(|outcome| outcome.map(drop).map_err(unpublished))
                 .collect()
+        })
+    }
+
+    fn is_too_fast<'a>(&'a self, sink: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let query = HoldsBack { sink: sink.into() };
+            let answers = queries::ask_all_within(&self.0, &query, ANSWER_WITHIN).await;
+            answers.given.iter().any(|(_, holds_back)| *holds_back)
         })
     }
 }

@@ -93,6 +93,26 @@ pub(crate) async fn explain(shared: &Shared, client: &str, topic: &TopicName) ->
     })
 }
 
+/// Adds the sinks that make new messages of a topic. The client may be waiting for one of those.
+pub(crate) fn name_republishers(shared: &Shared, topic: &TopicName, steps: &mut [Step]) {
+    let Some(step) = steps
+        .iter_mut()
+        .find(|step| step.stage == Stage::Subscription)
+    else {
+        return;
+    };
+    for sink in shared.cluster().sinks().all() {
+        if sink.record.republishes && sink.filter_of(topic).is_some() {
+            let finding = format!(
+                "The topic also enters the sink `{}`, which publishes new messages.",
+                sink.record.name
+            );
+            step.text = format!("{} {finding}", step.text);
+            step.findings.push(finding);
+        }
+    }
+}
+
 fn delivery(name: &str, now: Sink) -> (Verdict, String) {
     match now.state {
         SinkState::Paused => (

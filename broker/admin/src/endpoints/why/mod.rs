@@ -66,7 +66,8 @@ pub(crate) async fn why(State(context): State<Context>, Query(query): Query<WhyQ
         case.queues
             .extend(clients::shares::queue_of(shared, filter).await);
     }
-    let steps = case.steps();
+    let mut steps = case.steps();
+    super::sinks::why::name_republishers(shared, &topic, &mut steps);
     Json(Why {
         client_id: query.client,
         topic: query.topic,

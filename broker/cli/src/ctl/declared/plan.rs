@@ -138,6 +138,8 @@ impl Plan {
         for (name, given) in wanted {
             let before = stored.get(&name);
             let mut after = defaults.as_object().cloned().unwrap_or_default();
+            // The node chooses the lanes of a new sink.
+            after.remove("lanes");
             // A sink has one target, which is replaced whole.
             let has_target = given.values().any(Value::is_object);
             let stays = |(field, value): &(&String, &Value)| {

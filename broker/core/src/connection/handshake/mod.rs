@@ -45,8 +45,10 @@ use crate::session::{
     Claim, ClientInfo, Durable, OutputLink, Session, Signal, Wake, now_ms, wall_ms,
 };
 use crate::state::PendingConnect;
+use crate::state::is_inbox;
 use admit::{Admitted, Denied};
 use arrival::Arrival;
+use flotte_mqtt::ClientId;
 
 /// How long to wait for the CONNECT of a client that is already rejected. CONNACK can give the reason only after CONNECT.
 const REJECTED_WAIT_MS: u64 = 2_000;
@@ -280,10 +282,13 @@ impl Arrival {
         }
         // A session that the cluster stores has no local state to resume.
         let is_here = opened.session_present && !is_stored;
-        let fresh = |client, me: &Weak<Session>| match stored.take() {
+        let fresh = |client: ClientId, me: &Weak<Session>| match stored.take() {
             Some(stored) => {
                 let watcher = shared.router.queue_watcher(me);
                 Session::new_stored(client, &shared.limits.read(), stored, watcher)
+            }
+            None if is_inbox(&client) => {
+                Session::new(client, &shared.limits.read().for_inbox(&shared.config))
             }
             None => Session::new(client, &shared.limits.read()),
         };

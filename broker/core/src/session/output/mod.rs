@@ -152,6 +152,10 @@ impl Output {
         (self.outbound.queued(), self.outbound.inflight())
     }
 
+    pub fn is_filling(&self) -> bool {
+        self.outbound.is_filling()
+    }
+
     pub fn is_nearly_full(&self) -> bool {
         self.outbound.is_nearly_full()
     }

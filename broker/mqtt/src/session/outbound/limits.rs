@@ -59,6 +59,14 @@ impl Outbound {
             || is_above(self.bytes(), self.config.queue_max_bytes)
     }
 
+    /// Whether more than a quarter of the message limit or the byte limit is used, but the queue is not nearly full yet.
+    pub fn is_filling(&self) -> bool {
+        let is_above = |value: usize, max: usize| value > max / 4;
+        let is_long = is_above(self.queued(), self.config.queue_max_messages)
+            || is_above(self.bytes(), self.config.queue_max_bytes);
+        is_long && !self.is_nearly_full()
+    }
+
     pub(super) fn is_full_for(&self, bytes: usize) -> bool {
         self.exceeds(bytes, self.bytes_max(self.bytes()))
     }
