@@ -76,6 +76,14 @@ def test_kafka_gets_the_published_bytes_with_each_compression(nodes, kafka):
     assert len(large) < stored < 2 * len(large), stored
 
 
+def test_kafka_gets_what_a_template_writes_if_the_condition_holds(nodes, kafka):
+    target = {"brokers": kafka.plain, "topic": "shaped", "template": '{"t": {{ json }}}'}
+    with nodes.sink("shaped", when="json > 80", kafka=target) as sink:
+        sink.burst("gateway", [("shaped/a", payload) for payload in (b"20", b"85", b'"90"')])
+        sink.drains(dead=1, delivered=2)
+    equal([one["payload"] for one in messages(kafka, "shaped")], ['{"t": 85}'])
+
+
 def test_the_kafka_examples_of_the_guide(nodes, kafka):
     plain, templates = (json.loads(text) for text in examples("json") if "kafka" in text)
     (nodes.secrets / "kafka").write_text((nodes.secrets / "password").read_text())

@@ -1,6 +1,6 @@
 //! The admin port with tokens and TLS: who may do what, what the audit log says, and how `flotte ctl` gets there.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -343,9 +343,18 @@ fn unfinished_handshakes_do_not_hold_the_port() {
         stream
     };
     let began = Instant::now();
-    let mut stalled: Vec<TcpStream> = (0..100).map(stall).collect();
-    stalled[0].set_read_timeout(Some(START_LIMIT)).unwrap();
-    assert!(!matches!(stalled[0].read(&mut [0]), Ok(1..)));
+    let stalled: Vec<TcpStream> = (0..100).map(stall).collect();
+    // A connection that finds no slot takes that of an old one, or waits in the annex for a short time.
+    stalled
+        .iter()
+        .for_each(|one| one.set_nonblocking(true).unwrap());
+    wait("an eviction", || {
+        let is_closed = |mut one: &TcpStream| {
+            !one.read(&mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        };
+        stalled.iter().any(is_closed)
+    });
     assert!(
         began.elapsed() < Duration::from_secs(10),
         "it was evicted before its timeout"

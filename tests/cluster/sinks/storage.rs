@@ -180,7 +180,22 @@ fn a_node_with_a_sink_joins_only_by_force() {
 #[test]
 #[ignore = "builds 0.4.0: tests/run --long runs it"]
 fn sinks_wait_for_the_last_node_of_an_upgrade_from_0_4_0() {
-    let Some(old) = Release::V0_4_0.binary_or_skip() else {
+    assert_waits_for(Release::V0_4_0, &[json!({})], "feature level 10");
+}
+
+#[test]
+#[ignore = "builds 0.5.0: tests/run --long runs it"]
+fn conditions_and_outputs_wait_for_the_last_node_of_an_upgrade_from_0_5_0() {
+    let sinks = [
+        json!({ "when": "qos > 0", "http": { "url": "http://h/" } }),
+        json!({ "kafka": { "brokers": ["h:1"], "topic": "t", "template": "1" } }),
+        json!({ "publish": { "topic": "b" } }),
+    ];
+    assert_waits_for(Release::V0_5_0, &sinks, "feature level 11");
+}
+
+fn assert_waits_for(release: Release, sinks: &[serde_json::Value], words: &str) {
+    let Some(old) = release.binary_or_skip() else {
         return;
     };
     let mut launches = launches(3);
@@ -193,9 +208,12 @@ fn sinks_wait_for_the_last_node_of_an_upgrade_from_0_4_0() {
             .collect(),
     };
     cluster.wait_ready();
-    let (status, problem) = post(&cluster.nodes[0], "", json!({ "name": "s" }));
-    assert!(
-        status == 409 && problem.to_string().contains("feature level 10"),
-        "{problem}"
-    );
+    for fields in sinks {
+        let sink = super::merged(json!({ "name": "s", "topics": ["a"] }), fields.clone());
+        let (status, problem) = post(&cluster.nodes[0], "", sink);
+        assert!(
+            status == 409 && problem.to_string().contains(words),
+            "{problem}"
+        );
+    }
 }
