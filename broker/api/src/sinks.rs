@@ -333,6 +333,8 @@ pub struct SampleMessage {
     pub payload_base64: Option<String>,
     pub clientid: Option<String>,
     pub username: Option<String>,
+    #[serde(default)]
+    pub retain: bool,
 }
 
 /// What a sink would do with a message.

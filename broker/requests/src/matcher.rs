@@ -8,7 +8,7 @@ use flotte_text::json::repaired;
 use serde_json::Value;
 
 /// What distinguishes an answer from the other messages of its topic.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub enum Matcher {
     Correlation(Bytes),
     /// Its payload has this value at this JSON pointer.
@@ -32,9 +32,15 @@ impl Matcher {
         Ok(Self::Pointer(pointer.into(), value.clone()))
     }
 
-    /// Tells whether one message could answer both requests.
+    /// Tells whether the answer to one request would also count for the other.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
-        self == other || *self == Self::Any || *other == Self::Any
+        match (self, other) {
+            (Self::Any, _) | (_, Self::Any) => true,
+            (Self::Pointer(here, own), Self::Pointer(there, theirs)) => {
+                here == there && are_equal(own, theirs)
+            }
+            _ => false,
+        }
     }
 
     pub(crate) fn accepts(&self, candidate: &Candidate<'_>) -> bool {
@@ -103,6 +109,7 @@ mod tests {
                 "{payload}"
             );
         }
+        assert!(matcher.conflicts_with(&Matcher::Pointer("/a/id".into(), 41.0.into())));
         assert!(Matcher::of_pointer("/id", b"{}").is_err());
     }
 }

@@ -229,7 +229,10 @@ impl Plan {
             return Ok(Encoded::LeftOut);
         }
         let mut variables = Variables::new(stamped.record(), stamped.message.payload.clone());
+        let is_deletion = matches!(&self.way, Way::Back(one) if one.deletes(&stamped.message));
+        // A deletion has no payload to judge.
         if let Some(when) = &self.when
+            && !(is_deletion && when.reads_payload())
             && !when.evaluate(&variables)?.is_true()
         {
             return Ok(Encoded::LeftOut);
@@ -237,7 +240,11 @@ impl Plan {
         let remote = match &self.way {
             Way::Out(remote) => remote,
             Way::Back(republisher) => {
-                item.outputs = republisher.outputs(&stamped.message, &mut variables)?;
+                item.outputs = match republisher.outputs(&stamped.message, &mut variables) {
+                    // Its topics came from the payload that is gone.
+                    Err(_) if is_deletion => Vec::new(),
+                    outputs => outputs?,
+                };
                 let has_none = item.outputs.is_empty();
                 return Ok(if has_none {
                     Encoded::LeftOut

@@ -128,6 +128,11 @@ impl Republisher {
         Ok(outputs)
     }
 
+    /// Tells whether a message deletes a retained one, and the sink passes that on.
+    pub fn deletes(&self, original: &Publication) -> bool {
+        original.retain && original.payload.is_empty() && self.retains(true)
+    }
+
     /// Returns `None` if the template of the payload writes nothing.
     fn output(
         &self,
@@ -137,8 +142,7 @@ impl Republisher {
         variables: &Variables,
     ) -> Result<Option<Message>, String> {
         // An empty retained message deletes the former one. To skip it would leave that for ever.
-        let is_retained = self.retains(original.retain);
-        let is_deletion = is_retained && original.retain && original.payload.is_empty();
+        let (is_retained, is_deletion) = (self.retains(original.retain), self.deletes(original));
         let payload = match self.payload.as_ref().filter(|_| !is_deletion) {
             None => original.payload.clone(),
             Some(template) => match template.render_any(variables)? {

@@ -16,6 +16,7 @@ use crate::record::Stamped;
 pub struct Trial {
     pub topic: TopicName,
     pub payload: Bytes,
+    pub retain: bool,
     pub client: String,
     pub user: Option<String>,
 }
@@ -49,6 +50,7 @@ impl Trial {
         let message = Publication {
             topic: self.topic.text().as_bytes().clone(),
             qos: 1,
+            retain: self.retain,
             payload: self.payload,
             ..Publication::default()
         };

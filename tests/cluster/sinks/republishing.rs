@@ -140,6 +140,8 @@ fn a_list_is_published_whole_or_not_at_all() {
         let node = &cluster.nodes[0];
         let target = json!({ "each": "json | items", "topic": "OUT/{{ item[0] }}", "payload": "{{ item[1] }}" });
         let hook = add(node, json!({ "publish": target }));
+        let retaining = json!({ "name": hook.name, "publish": { "topic": "a", "retain": true } });
+        assert_eq!(post(node, "", retaining).0, 409, "its lanes would race");
         let (mut reader, mut gateway) = (cluster.client(2, V5).await, guest(node).await);
         reader.subscribe(format!("{}/#", out(&hook)), 1).await;
         let long = Value::from_iter((0..=100).map(|key| (key.to_string(), key))).to_string();
@@ -225,7 +227,10 @@ fn the_newest_output_of_several_clients_stays_retained_and_an_empty_one_deletes_
     on_shared(async |cluster| {
         let node = &cluster.nodes[0];
         let target = json!({ "topic": "OUT/state", "payload": "{{ json }}", "retain": true });
-        let hook = add(node, json!({ "publish": target, "paused": true }));
+        let hook = add(
+            node,
+            json!({ "publish": target, "paused": true, "when": "json != null" }),
+        );
         let (input, output) = (hook.topic("a"), format!("{}/state", out(&hook)));
         let send = async |packet| guest(node).await.publish(packet).await;
         let says = |payload: &str| publish(&input).qos1(1).payload(payload);

@@ -71,7 +71,7 @@ impl Requests {
             let received = self.received.get(command);
             let is_right = match status {
                 200 => body["payload"] == *command,
-                503 | 504 if body["published"] == false => received.is_none(),
+                503 | 504 | 507 if body["published"] == false => received.is_none(),
                 503 => true,
                 504 => received.is_none_or(|dialed_at| *dialed_at < *ended_at + SKEW),
                 _ => false,

@@ -57,6 +57,9 @@ pub(super) enum SinksCommand {
         /// The user name of its publisher.
         #[arg(long, value_name = "NAME")]
         username: Option<String>,
+        /// The message is retained.
+        #[arg(long)]
+        retain: bool,
     },
     /// Make a dead letter of each record that has failed alone, so that its lane goes on. Exits with 1 if there is none.
     Skip {
@@ -148,6 +151,7 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
             payload,
             clientid,
             username,
+            retain,
         } => {
             let sample = SampleMessage {
                 topic,
@@ -155,6 +159,7 @@ pub(super) fn run(api: &Api, json: bool, command: Option<SinksCommand>) -> Resul
                 payload_base64: None,
                 clientid,
                 username,
+                retain,
             };
             return show_rendered(&api.post(&path(&name, "/render"), &json!(sample))?, json);
         }

@@ -6,8 +6,13 @@
 use std::time::Duration;
 
 const DEBT_MAX: Duration = Duration::from_secs(5);
-/// The lane asks the nodes after this many outputs of a backlog.
-const OUTPUTS_UNASKED_MAX: usize = 256;
+/// The lane asks the nodes when it has published this [`weight`] of a backlog.
+const UNASKED_MAX: usize = 256;
+
+/// A queue has limits for messages and for bytes, so an output counts once for each 4 KiB.
+pub(super) fn weight(bytes: usize) -> usize {
+    1 + bytes / 4_096
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Patience {
@@ -19,17 +24,17 @@ pub(super) struct Patience {
 
 impl Patience {
     /// Takes the time of the newest message that is published. Returns whether to ask if the subscribers keep up.
-    pub fn handle_batch(&mut self, outputs: usize, newest_ms: u64, has_backlog: bool) -> bool {
+    pub fn handle_batch(&mut self, weight: usize, newest_ms: u64, has_backlog: bool) -> bool {
         let before_ms = self.newest_ms.unwrap_or(newest_ms);
         self.newest_ms = Some(newest_ms.max(before_ms));
         let earned = Duration::from_millis(newest_ms.saturating_sub(before_ms)) / 2;
         self.debt = self.debt.saturating_sub(earned);
         self.unasked = if has_backlog {
-            self.unasked + outputs
+            self.unasked + weight
         } else {
             0
         };
-        let is_due = self.unasked >= OUTPUTS_UNASKED_MAX;
+        let is_due = self.unasked >= UNASKED_MAX;
         if is_due {
             self.unasked = 0;
         }
@@ -61,5 +66,11 @@ mod tests {
         }
         assert_eq!(waited_s, 55);
         assert!(!patience.handle_batch(500, 0, false));
+    }
+
+    #[test]
+    fn few_large_outputs_are_a_reason_to_ask() {
+        assert!(!Patience::default().handle_batch(16 * weight(100), 0, true));
+        assert!(Patience::default().handle_batch(16 * weight(100_000), 0, true));
     }
 }

@@ -13,7 +13,7 @@ use flotte_cluster::wire::{Fate, Origin};
 use flotte_mqtt::ClientId;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Pump;
+use super::{Pump, patience};
 use crate::batch::Batch;
 use crate::course::Next;
 use crate::republish::{Outlet, Output, Unpublished};
@@ -52,7 +52,9 @@ impl Pump<'_> {
                 });
             }
         }
-        let (count, newest_ms) = (outputs.len(), *batch.times_ms(|_| true).end());
+        let weigh = |output: &Output| patience::weight(output.message.held_bytes());
+        let weight = outputs.iter().map(weigh).sum();
+        let newest_ms = *batch.times_ms(|_| true).end();
         let mut published = pin!(outlet.publish(outputs));
         let outcomes = match timeout(QUIET_WAIT_MAX, &mut published).await {
             Ok(outcomes) => outcomes,
@@ -88,7 +90,7 @@ impl Pump<'_> {
         }
         self.finish(batch).await?;
         let has_backlog = (assignment.lane.view()).is_some_and(|view| self.next < view.claimed_end);
-        if count > 0 && self.patience.handle_batch(count, newest_ms, has_backlog) {
+        if weight > 0 && self.patience.handle_batch(weight, newest_ms, has_backlog) {
             self.await_subscribers(outlet).await;
         }
         Ok(next)

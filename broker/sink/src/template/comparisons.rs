@@ -15,6 +15,7 @@ use super::tokens::{Piece, Role, pieces};
 
 const FACTOR: &str = "|_factor";
 const HINT: &str = "use `| number` for a number in quotes";
+const BYTES_PER_STEP: u64 = 256;
 const SHOWN_CHARS_MAX: usize = 20;
 const CALL: &str = "_compare(";
 /// Each operator with the names of its test, as in `select("gt", 80)`.
@@ -215,12 +216,20 @@ fn compare(
     right: &Value,
 ) -> Result<bool, Error> {
     let is_equality = matches!(operator, "==" | "!=");
-    let is_mixed = left.kind() != right.kind() && (!is_equality || are_confused(left, right));
-    if is_mixed || left.is_undefined() || right.is_undefined() {
+    let kind = |value: &Value| match value.kind() {
+        ValueKind::Iterable => ValueKind::Seq,
+        kind => kind,
+    };
+    let is_mixed = kind(left) != kind(right) && (!is_equality || are_confused(left, right));
+    let is_void = |value: &Value| {
+        value.is_undefined()
+            || value.is_number() && f64::try_from(value.clone()).is_ok_and(f64::is_nan)
+    };
+    if is_mixed || is_void(left) || is_void(right) {
         return Err(mismatch(left, right));
     }
-    if left.as_object().is_some() {
-        state.consume_fuel(left.len().min(right.len()).unwrap_or(0) as u64)?;
+    if kind(left) == kind(right) {
+        charge(state, left)?;
     }
     Ok(match operator {
         "==" => left == right,
@@ -232,11 +241,30 @@ fn compare(
     })
 }
 
+/// Takes fuel for all that a comparison with this value may visit.
+fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
+    if value.as_object().is_none() {
+        return state.consume_fuel(value.as_str().map_or(0, str::len) as u64 / BYTES_PER_STEP);
+    }
+    // A lazy list may give its members only once.
+    if value.len().is_none() {
+        return Ok(());
+    }
+    value.try_iter()?.try_for_each(|member| {
+        state.consume_fuel(1)?;
+        match value.kind() {
+            ValueKind::Map => charge(state, &value.get_item(&member)?),
+            _ => charge(state, &member),
+        }
+    })
+}
+
 /// A list that has both texts and numbers may be asked for either.
 fn contains(state: &State<'_, '_>, all: &Value, one: &Value) -> Result<bool, Error> {
-    if one.is_undefined() || all.is_undefined() {
+    if one.is_undefined() || all.is_undefined() || all.is_none() {
         return Err(mismatch(one, all));
     }
+    charge(state, one)?;
     let has_its_kind = all.try_iter()?.any(|member| member.kind() == one.kind());
     if !has_its_kind && let Some(other) = all.try_iter()?.find(|member| are_confused(one, member)) {
         return Err(mismatch(one, &other));
@@ -269,6 +297,7 @@ fn described(value: &Value) -> String {
         ValueKind::String => format!("the text \"{}\"", cut(&value.to_string(), SHOWN_CHARS_MAX)),
         ValueKind::Number => format!("the number {value}"),
         ValueKind::None => "null".into(),
+        ValueKind::Seq | ValueKind::Iterable => "a list".into(),
         kind => format!("a {kind}"),
     }
 }

@@ -320,6 +320,10 @@ impl Expression {
         Ok(Self(template))
     }
 
+    pub fn reads_payload(&self) -> bool {
+        self.0.reads_payload
+    }
+
     /// An error is the reason of a dead letter.
     pub fn evaluate(&self, variables: &Variables) -> Result<Value, String> {
         let ran = self.0.run(variables, &mut Bounded(Vec::new()))?;
@@ -486,6 +490,7 @@ mod tests {
                 true,
             ),
             ("payload == 'ON'", "ON\0", true),
+            ("levels[:1] < ['b']", "", true),
             (
                 "json | leaves == [['a/b', 1], ['a/c', [2]], ['d', 3]]",
                 r#"{"a": {"b": 1, "c": [2]}, "d": 3}"#,
@@ -532,6 +537,9 @@ mod tests {
                 "unknown filter (line 1, column 21",
             ),
             ("item", "", "no variable `item`"),
+            ("payload == ''", "\0", "undefined"),
+            ("payload | float > 80", "nan", "compares"),
+            ("'a' not in json", "null", "compares"),
             ("10 * json > 5", r#""21""#, "multiplies the text"),
             ("json is in [80]", r#""80""#, "compares"),
             ("json == true", r#""true""#, "compares"),
@@ -557,9 +565,9 @@ mod tests {
         assert_eq!(render("{{ json | number }}", r#""7""#).unwrap(), "7");
         assert!(render("{{ {json: 1} }}", "null").is_err());
         assert!(render("{{ {'a': [json.t]} }}", "{}").is_err());
-        let lists = json!([vec![0; 1_000], vec![0; 1_000]]).to_string();
+        let lists = json!([vec![0; 1_000], [vec![0; 1_000]], [vec![0; 1_000]]]).to_string();
         let slow = render(
-            "{% for _ in json[0] if json[0] != json[1] %}{% endfor %}",
+            "{% for _ in json[0] if json[1] != json[2] %}{% endfor %}",
             &lists,
         );
         assert!(slow.unwrap_err().contains("fuel"));
@@ -627,6 +635,15 @@ mod tests {
             render(object, Escape::Json, r#"1, "c": 2"#).unwrap(),
             r#"{"a": "1, \"c\": 2", "b": 0}"#
         );
+    }
+
+    #[test]
+    fn a_lenient_template_reads_json_as_0_5_0_does() {
+        assert_eq!(
+            render("{{ json / 1e19 }}", Escape::Line, "100000000000000000000").unwrap(),
+            "10.0"
+        );
+        assert!(render("{{ json.t | int }}", Escape::Line, r#"{"t": nan}"#).is_err());
     }
 
     #[test]

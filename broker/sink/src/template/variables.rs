@@ -43,7 +43,8 @@ pub(crate) struct Variables {
 struct Fields {
     record: SinkRecord,
     payload: Bytes,
-    json: OnceLock<Result<Value, String>>,
+    /// As lenient templates read it, and as strict ones do.
+    json: [OnceLock<Result<Value, String>>; 2],
 }
 
 /// The variables during one rendering.
@@ -57,7 +58,7 @@ struct Scope {
 
 impl Variables {
     pub fn new(record: SinkRecord, payload: Bytes) -> Self {
-        let json = OnceLock::new();
+        let json = Default::default();
         Self {
             fields: Arc::new(Fields {
                 record,
@@ -86,7 +87,7 @@ impl Variables {
 
     /// Why the payload may have been missing for a template that reads it.
     pub(super) fn flaw_of_payload(&self) -> Option<String> {
-        match self.fields.json.get() {
+        match self.fields.json.iter().find_map(OnceLock::get) {
             Some(Err(why)) => Some(format!("the payload is not JSON: {why}")),
             Some(Ok(_)) => None,
             None => (self.record().payload.is_none()).then(|| "the payload is not text".into()),
@@ -127,7 +128,13 @@ impl Object for Scope {
             "payload" if self.dialect == Dialect::Lenient => record.payload.as_deref()?.into(),
             "payload" => text_of(payload)?.into(),
             "payload_base64" => record.payload_base64.as_deref()?.into(),
-            "json" => json.get_or_init(|| parse(payload)).as_ref().ok()?.clone(),
+            "json" => {
+                let parsed = match self.dialect {
+                    Dialect::Lenient => json[0].get_or_init(|| parse(without_padding(payload))),
+                    _ => json[1].get_or_init(|| parse(&repaired(payload))),
+                };
+                parsed.as_ref().ok()?.clone()
+            }
             "properties" => Serde(serde_json::to_value(record.properties.as_ref()?).ok()?).into(),
             ITEM => self.item.clone()?,
             _ => return None,
@@ -135,13 +142,18 @@ impl Object for Scope {
     }
 }
 
+/// Null bytes count as padding only behind a printable text. Binary data must stay as it is.
 fn text_of(payload: &[u8]) -> Option<&str> {
-    let text = str::from_utf8(without_padding(payload)).ok();
-    text.filter(|text| !text.contains('\0'))
+    let text = str::from_utf8(without_padding(payload)).ok()?;
+    let is_printable = !text.is_empty()
+        && text
+            .chars()
+            .all(|one| !one.is_control() || one.is_whitespace());
+    (is_printable || !payload.contains(&0)).then_some(text)
 }
 
 fn parse(payload: &[u8]) -> Result<Value, String> {
-    let json = serde_json::from_slice::<serde_json::Value>(&repaired(payload));
+    let json = serde_json::from_slice::<serde_json::Value>(payload);
     json.map(|json| Serde(&json).into())
         .map_err(|error| error.to_string())
 }

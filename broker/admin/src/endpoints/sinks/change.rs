@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use flotte_api::parse_errors::plain;
-use flotte_api::sinks::{PublishTarget, Retaining, SinkSettings};
+use flotte_api::sinks::{Retaining, SinkSettings};
 use flotte_cluster::handle::{Refused, SinkLane};
 use flotte_cluster::level::FeatureLevel;
 use flotte_cluster::sinks::{Change, Outcome, SINKS_MAX, Sink, SinkRecord};
@@ -150,8 +150,7 @@ async fn checked(
         plan.level(),
     )
     .map_or(Ok(()), Err)?;
-    if known.is_some_and(|known| known.record.lanes != sink.record.lanes) {
-        let detail = "`lanes` cannot be changed, because messages would pass each other: create another sink";
+    if let Some(detail) = known.and_then(|known| obstacle_of_lanes(known, &plan.settings)) {
         return Err(problem(
             StatusCode::CONFLICT,
             ErrorKind::LanesAreFixed,
@@ -159,6 +158,24 @@ async fn checked(
         ));
     }
     Ok((sink, plan))
+}
+
+fn obstacle_of_lanes(known: &Sink, after: &SinkSettings) -> Option<&'static str> {
+    if known.record.lanes != after.lanes {
+        return Some(
+            "`lanes` cannot be changed, because messages would pass each other: create another sink",
+        );
+    }
+    let begins_to_retain =
+        retains(after) && settings_of(known).is_ok_and(|before| !retains(&before));
+    (begins_to_retain && after.lanes > 1).then_some(
+        "this sink has several lanes, so an older output could stay retained: create another sink with `publish.retain`",
+    )
+}
+
+fn retains(settings: &SinkSettings) -> bool {
+    let target = settings.publish.as_ref();
+    target.is_some_and(|target| target.retain != Retaining::Fixed(false))
 }
 
 /// Lays a request over the known settings, and checks the result.
@@ -192,11 +209,7 @@ async fn merge(
     let mut settings: SinkSettings = serde_path_to_error::deserialize(merged)
         .map_err(|error| format!("`{}`: {}", error.path(), plain(error.inner())))?;
     // Lanes race each other. With one, the newest output stays retained also if several clients publish to a topic.
-    let retains = |target: &PublishTarget| target.retain != Retaining::Fixed(false);
-    if known.is_none()
-        && !asked.contains_key("lanes")
-        && settings.publish.as_ref().is_some_and(retains)
-    {
+    if known.is_none() && !asked.contains_key("lanes") && retains(&settings) {
         settings.lanes = 1;
     }
     let plan = plan_of(shared, settings)?;

@@ -28,6 +28,7 @@ pub(crate) async fn render(
     let trial = Trial {
         topic: topic.map_err(|why| invalid(&format!("`topic`: {why}")))?,
         payload: payload.map_err(|why| invalid(&why.detail))?,
+        retain: sample.retain,
         client: sample.clientid.unwrap_or_default(),
         user: sample.username,
     };
