@@ -3,7 +3,6 @@
 //! The library has no hook for its operators, so this edits the template. `a < b` becomes `_compare(a, "<", b)`, and `a * b` becomes
 //! `a|_factor * b|_factor`.
 
-use std::cmp::Ordering;
 use std::ops::Range;
 
 use flotte_text::visible::cut;
@@ -231,13 +230,18 @@ fn compare(
     if kind(left) == kind(right) {
         charge(state, left)?;
     }
+    // The library puts every list before every slice, whatever their members are.
+    let order = || match kind(left) {
+        ValueKind::Seq => Ok::<_, Error>(left.try_iter()?.cmp(right.try_iter()?)),
+        _ => Ok(left.cmp(right)),
+    };
     Ok(match operator {
         "==" => left == right,
         "!=" => left != right,
-        "<" => left.cmp(right) == Ordering::Less,
-        "<=" => left.cmp(right) != Ordering::Greater,
-        ">" => left.cmp(right) == Ordering::Greater,
-        _ => left.cmp(right) != Ordering::Less,
+        "<" => order()?.is_lt(),
+        "<=" => order()?.is_le(),
+        ">" => order()?.is_gt(),
+        _ => order()?.is_ge(),
     })
 }
 
