@@ -50,6 +50,16 @@ async fn turned_away(node: SocketAddr) -> Option<SocketAddr> {
     reference(&answer)
 }
 
+/// Waits until a draining node refers clients only to `target`. It learns of another node's drain a moment after that node.
+async fn refers_only_to(node: SocketAddr, target: SocketAddr) {
+    until(START_LIMIT, "one target is left", async || {
+        // The other nodes take turns, so two answers show them all.
+        let both = [turned_away(node).await, turned_away(node).await];
+        (both == [Some(target); 2]).then_some(())
+    })
+    .await;
+}
+
 /// The nodes drain one by one. Clients are referred to the remaining nodes in turn, if any remain. No will is published.
 #[test]
 fn clients_are_referred_to_nodes_that_stay() {
@@ -89,7 +99,7 @@ fn clients_are_referred_to_nodes_that_stay() {
         let mut second = cluster.client(1, Version::V5).await;
         drain(&cluster.nodes[1]);
         assert_eq!(sent_away(&mut second).await, Some(cluster.mqtt(2)));
-        assert_eq!(turned_away(cluster.mqtt(0)).await, Some(cluster.mqtt(2)));
+        refers_only_to(cluster.mqtt(0), cluster.mqtt(2)).await;
         watcher.fence().await;
         drain(&cluster.nodes[2]);
         assert_eq!(sent_away(&mut watcher).await, None, "nobody stays");
@@ -102,7 +112,7 @@ fn clients_are_referred_to_nodes_that_stay() {
             groups.all(|group| group["leader"] == "n1").then_some(())
         })
         .await;
-        assert_eq!(turned_away(cluster.mqtt(1)).await, Some(cluster.mqtt(0)));
+        refers_only_to(cluster.mqtt(1), cluster.mqtt(0)).await;
     });
 }
 
