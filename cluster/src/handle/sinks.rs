@@ -109,14 +109,10 @@ impl SinkCatalog<'_> {
 }
 
 impl SinkLane {
-    /// Tells whether this node must send the lane's messages: it leads the group, and holds the lease.
+    /// Tells whether this node sends the lane and reports on it: it leads the group, has applied all earlier terms, and holds the lease.
     pub fn is_led(&self) -> bool {
-        let groups = self.node.groups.read();
-        let leader = groups
-            .get(&self.group)
-            .and_then(|replica| replica.group.leader());
-        drop(groups);
-        leader == Some(self.node.id) && self.is_readable()
+        let replica = self.node.replica(self.group);
+        replica.is_some_and(|replica| replica.group.is_established_leader()) && self.is_readable()
     }
 
     /// The term of the group, if this node leads it.

@@ -1,12 +1,16 @@
 //! Nodes that cannot send their lanes.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use flotte_tests::broker::START_LIMIT;
 use flotte_tests::cluster::{launches, steady};
+use flotte_tests::faults::preload::{Upset, Upsets};
 use flotte_tests::run::until_blocking;
 use flotte_tests::{Authority, Broker, Cluster, admin, block_on};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::Hook;
+use super::{Hook, column};
 use crate::backup::guest;
 use crate::common::{ctl, publish_numbers};
 
@@ -80,4 +84,31 @@ fn a_sink_is_down_while_the_group_of_a_lane_has_no_majority() {
     });
     cluster.nodes[2].restart();
     hook.wait(&cluster.nodes[0], "/state", "up");
+}
+
+/// A new leader learns with its first commit which entries are committed. Slow disks make that take long.
+#[test]
+fn a_new_leader_lists_no_dead_letters_until_it_has_all() {
+    let upsets = Upsets::new();
+    let nodes = launches(3).into_iter().zip(1..);
+    let nodes = nodes.map(|(launch, number)| upsets.load(number, steady(launch)).spawn());
+    let mut cluster = Cluster {
+        nodes: nodes.collect(),
+    };
+    cluster.wait_ready();
+    let fails_below_3 = json!({ "when": "json == 3 or json > 'a'" });
+    let hook = Hook::add(&cluster.nodes[0], fails_below_3);
+    block_on(async {
+        let mut device = guest(&cluster.nodes[0]).await;
+        publish_numbers(&mut device, &hook.topic("a"), 0..4).await;
+    });
+    hook.wait(&cluster.nodes[0], "/delivered", 1);
+    cluster.nodes.iter_mut().for_each(Broker::kill9);
+    (1..=3).for_each(|node| upsets.set(node, Upset::slow_disk(Duration::from_millis(100))));
+    cluster.nodes.iter_mut().for_each(Broker::respawn);
+    let letters = hook.get(&cluster.nodes[0], "/dead");
+    // A change of the leader may repeat letters.
+    let payloads = column(letters["items"].as_array().expect("a list"), "payload");
+    let payloads = BTreeSet::from_iter(payloads.iter().filter_map(Value::as_str));
+    assert_eq!(payloads, ["0", "1", "2"].into());
 }

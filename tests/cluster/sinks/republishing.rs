@@ -1,4 +1,6 @@
 //! Conditions, and sinks that publish into the cluster.
+//!
+//! A healthy cluster moves leaders too, and a new leader may repeat outputs and dead letters. So tests with several nodes count ids.
 
 use std::collections::BTreeSet;
 
@@ -37,10 +39,25 @@ fn shown(message: &Received) -> String {
     format!("{rest} {}", String::from_utf8_lossy(&payload))
 }
 
-fn reasons(hook: &Hook, node: &Broker, count: u64) -> Vec<Value> {
-    hook.wait(node, "/dead", count);
-    let letters = hook.get(node, "/dead");
-    column(letters["items"].as_array().expect("a list"), "reason")
+/// The reasons of exactly `N` dead letters, without repeats.
+fn reasons<const N: usize>(hook: &Hook, node: &Broker) -> [String; N] {
+    let (letters, mut ids) = (hook.get(node, "/dead"), BTreeSet::new());
+    let mut letters = letters["items"].as_array().expect("a list").clone();
+    letters.retain(|one| ids.insert(one["id"].to_string()));
+    let reasons = Vec::from_iter(letters.iter().map(|one| one["reason"].to_string()));
+    reasons.try_into().expect("another number of dead letters")
+}
+
+/// Takes the next output whose id is not in `seen`.
+async fn first_arrival(client: &mut Client, seen: &mut BTreeSet<String>) -> Received {
+    loop {
+        let output = take(client, 1).await.remove(0);
+        let mut properties = output.user_props().into_iter();
+        let id = properties.find_map(|(name, value)| (name == "flotte-id").then_some(value));
+        if seen.insert(id.expect("an id")) {
+            return output;
+        }
+    }
 }
 
 fn retained(node: &Broker, topic: &str) -> String {
@@ -98,7 +115,8 @@ fn an_alarm_has_a_new_topic_and_payload_and_a_bad_record_becomes_a_dead_letter()
                 .publish(packet.props(properties.clone().user("k", "v")))
                 .await;
         }
-        let alarm = take(&mut alarms, 1).await.remove(0);
+        let mut ids = BTreeSet::new();
+        let alarm = first_arrival(&mut alarms, &mut ids).await;
         assert_eq!(shown(&alarm), r#"a {"t": 81.5}"#);
         assert_eq!(alarm.bytes_prop(prop::CONTENT_TYPE), None);
         assert!(
@@ -108,11 +126,10 @@ fn an_alarm_has_a_new_topic_and_payload_and_a_bad_record_becomes_a_dead_letter()
         );
         let names = Vec::from_iter(alarm.user_props().into_iter().map(|(name, _)| name));
         assert_eq!(names, ["k", "flotte-id"]);
-        let reasons = json!(reasons(&hook, node, 2)).to_string();
-        assert!(
-            reasons.contains("compares the text") && reasons.contains("one level"),
-            "{reasons}"
-        );
+        hook.wait(node, "/delivered", 2);
+        let [text, level] = reasons(&hook, node);
+        assert!(text.contains("compares the text"), "{text}");
+        assert!(level.contains("one level"), "{level}");
 
         let rendered = sinks(
             node,
@@ -130,7 +147,13 @@ fn an_alarm_has_a_new_topic_and_payload_and_a_bad_record_becomes_a_dead_letter()
             rendered,
             json!({ "skipped": true, "error": null, "outputs": [], "matched": false })
         );
-        alarms.fence().await;
+        // Rendering has published nothing.
+        let last = publish(hook.topic("a")).qos1(1);
+        device
+            .publish(last.payload(r#"{"t": 82, "at": "z"}"#))
+            .await;
+        let next = first_arrival(&mut alarms, &mut ids).await;
+        assert_eq!(shown(&next), r#"z {"t": 82}"#);
     });
 }
 
@@ -154,17 +177,15 @@ fn a_list_is_published_whole_or_not_at_all() {
                 .publish(publish(hook.topic("a")).qos1(1).payload(payload))
                 .await;
         }
-        let outputs = take(&mut reader, 3).await;
-        assert_eq!(
-            Vec::from_iter(outputs.iter().map(shown)),
-            ["a true", "b on", r#"c {"d":1.5}"#]
-        );
-        assert!(outputs[2].user_props()[0].1.ends_with("-2"));
-        assert!(
-            reasons(&hook, node, 2)[1]
-                .to_string()
-                .contains("more than 100")
-        );
+        let mut ids = BTreeSet::new();
+        for (end, wanted) in [("-0", "a true"), ("-1", "b on"), ("-2", r#"c {"d":1.5}"#)] {
+            let output = first_arrival(&mut reader, &mut ids).await;
+            assert_eq!(shown(&output), wanted);
+            assert!(output.user_props()[0].1.ends_with(end));
+        }
+        hook.wait(node, "/delivered", 1);
+        let [_, long] = reasons(&hook, node);
+        assert!(long.contains("more than 100"), "{long}");
     });
 }
 
@@ -177,9 +198,13 @@ fn an_output_enters_other_sinks_but_none_that_publishes() {
         let both = [(); 2].map(|()| add(node, json!({ "topics": topics, "publish": target })));
         let hook = Hook::add(node, json!({ "topics": topics }));
         publish_numbers(&mut guest(node).await, &format!("{root}/a"), 0..1).await;
-        let clients = column(&hook.records(3), "clientid");
-        let is_lane = |id: &&Value| id.as_str().is_some_and(|id| id.starts_with("$sink/"));
-        assert_eq!(clients.iter().filter(is_lane).count(), 2);
+        for one in &both {
+            let lane = format!("\"$sink/{}/", one.name);
+            until_blocking(START_LIMIT, &lane, || {
+                let mut clients = column(&hook.records(1), "clientid").into_iter();
+                clients.find(|id| id.to_string().starts_with(&lane))
+            });
+        }
         for one in &both {
             assert_eq!(one.wait(node, "/delivered", 1)["queue"]["messages"], 0);
         }
@@ -295,11 +320,9 @@ fn a_resent_dead_letter_replaces_only_an_older_retained_output() {
             hook.wait(&node, "/queue/messages", 0);
         }
     });
-    assert!(
-        reasons(&hook, &node, 3)[2]
-            .to_string()
-            .contains("retained.max_messages")
-    );
+    hook.wait(&node, "/dead", 3);
+    let [_, _, full] = reasons(&hook, &node);
+    assert!(full.contains("retained.max_messages"), "{full}");
     let mended = target("{{ json.t or json.u }}")
         .to_string()
         .replace("OUT", &out(&hook));

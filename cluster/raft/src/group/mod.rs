@@ -211,6 +211,13 @@ impl Group {
         (status.role == Role::Leader).then_some(status.term)
     }
 
+    /// Whether this node leads the group, and has applied an entry of its own term. Before that, a new leader may not have applied
+    /// all that earlier leaders have committed.
+    pub fn is_established_leader(&self) -> bool {
+        let led = self.term_led().zip(self.last_commit());
+        led.is_some_and(|(term, last)| last.term == term)
+    }
+
     /// The leader, as far as is known here.
     pub fn leader(&self) -> Option<NodeId> {
         self.inner.status.borrow().leader
